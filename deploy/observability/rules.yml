@@ -147,11 +147,11 @@ groups:
           runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentcommitsunprotected
 
       - alert: RegentRegionBehind
-        expr: max by (cluster, service) (max_over_time(regent_service_problem_flag{code=~"rpo_exceeded|rpo_unknown"}[30s])) == 1
+        expr: max by (cluster, service) (max_over_time(regent_service_problem_flag{code=~"rpo_exceeded|rpo_unknown|rpo_unproven"}[30s])) == 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The lag of another region of {{ $labels.service }} is above the RPO, or unknown"
+          summary: "The lag of another region of {{ $labels.service }} is above the RPO, unknown or unproven"
           runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentregionbehind
 
       # A service without a primary by design has no list of problems.
@@ -191,11 +191,11 @@ groups:
           runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentbackupold
 
       - alert: RegentDrillDue
-        expr: max by (cluster, service) (max_over_time(regent_service_problem_flag{code="drill_old"}[30s])) == 1
+        expr: max by (cluster, service) (max_over_time(regent_service_problem_flag{code=~"drill_old|drill_missed"}[30s])) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "No drill of {{ $labels.service }} has passed within the time of its tier"
+          summary: "A drill of {{ $labels.service }} is overdue"
           runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentdrilldue
 
       - alert: RegentDrillStranded

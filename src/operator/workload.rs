@@ -53,6 +53,19 @@ pub fn free_form(_: &mut SchemaGenerator) -> Schema {
 }
 
 impl PodTemplate {
+    /// The part that also fits pods without a database.
+    pub fn placement(&self) -> Self {
+        let Self { node_selector, tolerations, image_pull_secrets, image_pull_policy, .. } =
+            self.clone();
+        Self {
+            node_selector,
+            tolerations,
+            image_pull_secrets,
+            image_pull_policy,
+            ..Self::default()
+        }
+    }
+
     /// Adds the fields to the `template` of a StatefulSet or a Deployment. The operator's labels stay.
     pub fn merge_into(&self, template: &mut Value) {
         let own = json!(self);

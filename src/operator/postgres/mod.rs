@@ -6,6 +6,7 @@
 
 mod declaration;
 mod deletion;
+mod drills;
 mod facts;
 mod manifests;
 mod memory;

@@ -10,7 +10,6 @@ use super::pod::{self, INPUTS, SECRET_MODE};
 use super::record::Record;
 use super::resource::Pooler;
 use crate::object::{annotation, digest, secret_data, without_nulls};
-use crate::workload::PodTemplate;
 
 /// The annotation of a pod with the version of the pooler's Secret.
 pub const MOUNTED: &str = "regent.example.org/users";
@@ -103,15 +102,7 @@ pub fn deployment(
         { "name": "tls", "secret": { "secretName": format!("{name}-tls"), "defaultMode": SECRET_MODE } },
     ]);
     let mut template = pod::template(owner.labels("pooler"), &[sync], &[bouncer], volumes);
-    let PodTemplate { node_selector, tolerations, image_pull_secrets, image_pull_policy, .. } =
-        build.pod.template.clone();
-    let placement = PodTemplate {
-        node_selector,
-        tolerations,
-        image_pull_secrets,
-        image_pull_policy,
-        ..PodTemplate::default()
-    };
+    let placement = build.pod.template.placement();
     placement.merge_into(&mut template);
     let inputs = digest(&without_nulls(json!([image, build.regent_image, placement])));
     template["metadata"]["annotations"][INPUTS] = json!(inputs);

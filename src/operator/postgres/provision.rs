@@ -9,7 +9,7 @@ use super::plan::{Next, kept_standbys, must_run};
 use super::reconcile::{Pass, owned};
 use super::record::Member;
 use super::status::Report;
-use super::{declaration, pod, pooler};
+use super::{declaration, drills, pod, pooler};
 use crate::api::{self, Kind};
 use crate::error::{Error, Result};
 use crate::object::{self, COMPONENT, INSTANCE_LABEL, ROLE_LABEL, bytes, is_deleted, label, text};
@@ -36,6 +36,10 @@ impl Pass<'_> {
             let name = self.owner.child("pooler");
             self.certify(&name, format!("router/{name}"), self.owner.host_names(&name).into())
                 .await?;
+        }
+        if self.spec.drills.as_ref().is_some_and(|all| !all.is_empty()) {
+            let name = self.owner.child(drills::PROBE);
+            self.certify(&name, format!("operator/{name}"), Vec::new()).await?;
         }
         if let Some(ca) = bundle {
             let secret = self.owner.app_secret(&self.record, &self.app_password()?, &ips, &ca);
@@ -104,9 +108,11 @@ impl Pass<'_> {
             };
             report.note(outcome);
         }
-        // The pooler cannot start before the service is declared.
+        // Pooler and probe cannot start before the service is declared.
         if nodes.declared.is_some() {
             let outcome = self.pooler().await.map(|next| report.open.extend(next));
+            report.note(outcome);
+            let outcome = self.drills().await.map(|next| report.open.extend(next));
             report.note(outcome);
         }
     }

@@ -75,6 +75,8 @@ pub struct Spec {
     pub backup: Option<Backup>,
     /// PgBouncer, which holds the application's sessions during a switchover.
     pub pooler: Option<Pooler>,
+    /// Drills that run by themselves. The pod NAME-probe runs and measures them.
+    pub drills: Option<Vec<super::drills::Drill>>,
     /// The operator changes no pod, volume or declaration. Failovers and certificate renewals go on.
     #[serde(default)]
     pub paused: bool,

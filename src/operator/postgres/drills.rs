@@ -1,0 +1,254 @@
+//! The field `drills`: a schedule in the log for each drill, and one pod that runs `regent drill probe`.
+
+use regent_rpc::convert::common::Freshness;
+use regent_rpc::pb::v1;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::facts::{named, trouble};
+use super::manifests::Owner;
+use super::plan::Next;
+use super::pod::{self, SECRET_MODE};
+use super::reconcile::{Pass, owned};
+use super::record::Record;
+use crate::error::{Error, Result};
+use crate::object::{COMPONENT, digest, label, without_nulls};
+use crate::{api, certificates};
+
+pub const PROBE: &str = "probe";
+/// The reason of each schedule that the operator has added begins so. It leaves other schedules alone.
+const OWN: &str = "spec.drills ";
+
+/// The keys are those of the file that `regent drill template` prints.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Drill {
+    #[schemars(length(min = 1, max = 63))]
+    name: String,
+    /// At least so many days pass between two runs. By default the drill runs in each window.
+    #[serde(default)]
+    #[schemars(range(min = 0, max = 366))]
+    every_days: i32,
+    window: Window,
+    #[schemars(length(min = 1))]
+    steps: Vec<Step>,
+    targets: Option<Targets>,
+    guards: Option<Guards>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+struct Window {
+    /// Such as sat.
+    days: Vec<String>,
+    /// Such as "03:00".
+    from: String,
+    to: String,
+    /// Such as Europe/Berlin.
+    zone: Option<String>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+struct Step {
+    #[serde(rename = "do")]
+    #[schemars(extend("enum" = ["switchover", "stay", "home", "kill", "cut", "cut_replication",
+        "lose_zone", "lose_region"]))]
+    action: String,
+    to: Option<String>,
+    to_region: Option<String>,
+    instance: Option<String>,
+    #[schemars(range(min = 1))]
+    seconds: Option<i32>,
+    #[schemars(range(min = 1))]
+    answer_seconds: Option<i32>,
+    unprotected: Option<bool>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+struct Targets {
+    #[schemars(range(min = 0))]
+    rto_ms: Option<i64>,
+    #[schemars(range(min = 0))]
+    rpo_ms: Option<i64>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+struct Guards {
+    #[schemars(range(min = 0))]
+    lag_ms: Option<i64>,
+    #[schemars(range(min = 0))]
+    probe_errors_percent: Option<i64>,
+    #[schemars(range(min = 0))]
+    probe_gap_ms: Option<i64>,
+}
+
+impl Drill {
+    /// The nodes fill in defaults, so the reason has a digest by which a change is noticed.
+    fn schedule(&self, service: &str) -> v1::WindowSpec {
+        let (Self { name, every_days, window, steps, targets, guards }, number) =
+            (self.clone(), |it: Option<i64>| it.map(i64::unsigned_abs));
+        let step = |it: Step| v1::DrillStep {
+            action: it.action,
+            instance: it.to.or(it.instance).unwrap_or_default(),
+            to_region: it.to_region.unwrap_or_default(),
+            seconds: it.seconds.map_or(0, i32::unsigned_abs),
+            answer_seconds: it.answer_seconds.map_or(0, i32::unsigned_abs),
+            unprotected: it.unprotected.unwrap_or(false),
+            ..Default::default()
+        };
+        let Window { days, from, to, zone } = window;
+        let plan = v1::DrillPlan {
+            name,
+            service: service.to_owned(),
+            window: Some(v1::Weekly { days, from, to, time_zone: zone.unwrap_or_default() }),
+            targets: targets.map(|it| v1::RecoveryTargets {
+                rto_ms: number(it.rto_ms),
+                rpo_ms: number(it.rpo_ms),
+            }),
+            guards: guards.map(|it| v1::DrillGuards {
+                lag_ms: number(it.lag_ms),
+                probe_errors_percent: number(it.probe_errors_percent),
+                probe_gap_ms: number(it.probe_gap_ms),
+            }),
+            steps: steps.into_iter().map(step).collect(),
+        };
+        v1::WindowSpec {
+            kind: "drill".to_owned(),
+            drill: Some(plan),
+            every_days: every_days.unsigned_abs(),
+            reason: format!("{OWN}{}", digest(&without_nulls(json!(self)))),
+            ..Default::default()
+        }
+    }
+}
+
+/// The schedules to add, and the numbers of those to remove. A new schedule replaces the one of its name,
+/// and keeps the time of its last run.
+fn changes(service: &str, wanted: &[Drill], all: &[v1::Window]) -> (Vec<v1::WindowSpec>, Vec<u64>) {
+    let own = all.iter().filter(|it| it.end.is_empty()).filter_map(|it| {
+        let spec = it.spec.as_ref().filter(|spec| spec.reason.starts_with(OWN))?;
+        Some((
+            it.id,
+            &spec.drill.as_ref().filter(|plan| plan.service == service)?.name,
+            &spec.reason,
+        ))
+    });
+    let new = wanted.iter().map(|it| it.schedule(service));
+    let new = new.filter(|it| own.clone().all(|(.., reason)| *reason != it.reason)).collect();
+    let old = own.filter(|(_, name, _)| wanted.iter().all(|it| it.name != **name));
+    (new, old.map(|(id, ..)| id).collect())
+}
+
+/// The probe logs in as the application does, and follows the write route.
+fn deployment(owner: Owner<'_>, record: &Record, nodes: &[String]) -> Value {
+    let (name, build) = (owner.child(PROBE), &record.target);
+    let command = [
+        "regent",
+        "drill",
+        "probe",
+        owner.name(),
+        "--dsn-ca=/etc/regent/tls/ca.crt",
+        &format!("--endpoints={}", nodes.join(",")),
+        "--cert=/etc/regent/tls/tls.crt",
+        "--key=/etc/regent/tls/tls.key",
+        "--ca=/etc/regent/tls/ca.crt",
+    ];
+    let mut probe =
+        pod::container(PROBE, &build.regent_image, &command, &[("tls", "/etc/regent/tls")]);
+    let from_secret = |(name, key)| {
+        let source = json!({ "name": owner.child("app"), "key": key });
+        json!({ "name": name, "valueFrom": { "secretKeyRef": source } })
+    };
+    let login = [("PGUSER", "username"), ("PGPASSWORD", "password"), ("PGDATABASE", "dbname")];
+    probe["env"] = login.map(from_secret).into_iter().collect();
+    let volumes = json!([
+        { "name": "tls", "secret": { "secretName": format!("{name}-tls"), "defaultMode": SECRET_MODE } },
+    ]);
+    let mut template = pod::template(owner.labels(PROBE), &[], &[probe], volumes);
+    build.pod.template.placement().merge_into(&mut template);
+    json!({ "metadata": owner.metadata(&name, PROBE), "spec": {
+        "replicas": 1,
+        "selector": { "matchLabels": owner.selector(PROBE) },
+        "template": template,
+    }})
+}
+
+impl Pass<'_> {
+    /// The Deployment comes first and goes last, so a service without one has no schedule to remove.
+    pub async fn drills(&self) -> Result<Option<Next>> {
+        let (name, wanted) =
+            (self.owner.child(PROBE), self.spec.drills.as_deref().unwrap_or_default());
+        if !wanted.is_empty() {
+            let mut deployment = deployment(self.owner, &self.record, &self.link.endpoints);
+            // A container reads its variables only at its start.
+            deployment["spec"]["template"]["metadata"]["annotations"][pod::INPUTS] =
+                self.passwords["metadata"]["resourceVersion"].clone();
+            self.kube.apply(api::DEPLOYMENT, deployment).await?;
+        } else if named(&owned(self.kube, self.owner, api::DEPLOYMENT).await?, &name).is_none() {
+            return Ok(None);
+        }
+        if let Some(at) =
+            (1..wanted.len()).find(|at| wanted[..*at].iter().any(|it| it.name == wanted[*at].name))
+        {
+            return Err(Error::other(format!(
+                "spec.drills[{at}].name: another drill has it; use another one"
+            )));
+        }
+        let client = &self.link.client;
+        let all = client.list_windows(Freshness::Linearizable).await?.windows;
+        let (new, old) = changes(self.owner.name(), wanted, &all);
+        for id in old {
+            client.remove_window(id, "spec.drills has it no more").await?;
+        }
+        for spec in new {
+            client.add_window(spec).await?;
+        }
+        if wanted.is_empty() {
+            certificates::remove(self.kube, &self.link.coordinator, &format!("{name}-tls")).await?;
+            return self.remove(&[api::DEPLOYMENT], &name).await.map(|()| None);
+        }
+        let pods = self.objects.pods.iter().filter(|it| label(it, COMPONENT) == PROBE);
+        Ok(pods
+            .filter_map(trouble)
+            .next()
+            .map(|why| Next::Stall("ProbeFails", format!("spec.drills: {why}"))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use regent_core::time::WallMs;
+    use regent_rpc::convert::windows::window_in;
+
+    use super::*;
+
+    fn drill(name: &str, seconds: i32) -> Drill {
+        let window =
+            json!({ "days": ["sat"], "from": "03:00", "to": "05:00", "zone": "Europe/Berlin" });
+        let steps = json!([{ "do": "lose_zone" }, { "do": "stay", "seconds": seconds }]);
+        serde_json::from_value(json!({ "name": name, "window": window, "steps": steps }))
+            .expect("valid")
+    }
+
+    #[test]
+    fn the_nodes_accept_a_schedule() {
+        let spec = window_in(drill("zone", 5).schedule("db"), WallMs(1_800_000_000_000), |_| None);
+        assert_eq!(spec.expect("valid").kind.name(), "drill");
+    }
+
+    #[test]
+    fn only_changed_drills_are_added_and_only_own_schedules_of_the_service_are_removed() {
+        let window = |id, spec| v1::Window { id, spec: Some(spec), ..Default::default() };
+        let by_hand =
+            v1::WindowSpec { reason: "monthly".to_owned(), ..drill("hand", 1).schedule("db") };
+        let all = [
+            window(1, drill("same", 1).schedule("db")),
+            window(2, drill("changed", 1).schedule("db")),
+            window(3, drill("gone", 1).schedule("db")),
+            window(4, drill("new", 1).schedule("other")),
+            window(5, by_hand),
+        ];
+        let wanted = [drill("same", 1), drill("changed", 2), drill("new", 1)];
+        let added = wanted[1..].iter().map(|it| it.schedule("db")).collect();
+        assert_eq!(changes("db", &wanted, &all), (added, vec![3]));
+    }
+}
