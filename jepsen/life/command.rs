@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use regent_checkers::ledger::Shown;
@@ -249,6 +249,13 @@ impl World<'_> {
         self.story
             .note(&format!("$ regent {line}\n{}", done.as_ref().unwrap_or_else(|error| &error.0)));
         done
+    }
+
+    /// Starts a command that runs until it is killed. Its output goes into the story.
+    pub fn spawn(&self, line: &str) -> Result<Child> {
+        self.story.note(&format!("$ regent {line} &"));
+        let story = || self.story.file.try_clone();
+        Ok(self.program(None, line)?.stdout(story()?).stderr(story()?).spawn()?)
     }
 
     /// Does once a second what units and operators do: it starts what has ended, and answers approval

@@ -10,6 +10,7 @@ use regent_lab::network::Cut;
 use regent_lab::process::Fault as Signal;
 use regent_report::life::Condition;
 
+use super::birth::set;
 use super::hosts::{append, own};
 use super::world::{Done, Lasting, World, choose};
 use crate::error::{Doing as _, Result, fail};
@@ -21,6 +22,8 @@ const NEARLY_FULL_MIB: u64 = 160;
 /// The machine must have no huge pages. `postgres -C` and a reload accept the setting, and a start fails.
 const FAILS_A_START: &str = "huge_pages = on\n";
 const CUT: &str = "life";
+/// The hard RPO. It leaves room for each ttl that a step declares.
+pub const RPO_MS: u64 = 10_000;
 /// The nodes need this time to notice a condition. A step within it would try a race, and not the condition.
 const NOTICED: Duration = Duration::from_secs(3);
 
@@ -49,6 +52,9 @@ fn words(condition: Condition) -> &'static [&'static str] {
         Condition::NearlyFullDisk => DISK,
         Condition::Paused => &["pause"],
         Condition::Frozen => &["freeze", "frozen"],
+        Condition::AsksFirst => &["approval"],
+        Condition::Holds => &[],
+        Condition::HardRpo => &["rpo"],
     }
 }
 
@@ -157,8 +163,32 @@ impl World<'_> {
             }
             Condition::Paused => drop(self.regent(&format!("pause {service} --reason life"))?),
             Condition::Frozen => on = self.freeze()?,
+            Condition::AsksFirst | Condition::Holds | Condition::HardRpo => {
+                self.set_policy(condition, true)?
+            }
         }
         Ok(Lasting { condition, on, _keeps: keeps })
+    }
+
+    /// Declares one of the policies, or takes it back. Nodes of the previous release know none of them.
+    pub fn set_policy(&mut self, policy: Condition, is_on: bool) -> Done {
+        let (key, [off, on]) = match policy {
+            Condition::AsksFirst => ("ask_before_failover", ["never", "always"]),
+            Condition::Holds if self.shape.lease => ("on_coordinator_loss", ["stop", "hold"]),
+            Condition::HardRpo => ("on_rpo", ["alarm", "block"]),
+            _ => return Ok(()),
+        };
+        if self.needs_level(19).is_err() {
+            return Ok(());
+        }
+        let mut service = self.declaration()?;
+        set(&mut service, &["policy", key], if is_on { on } else { off });
+        if policy == Condition::HardRpo {
+            set(&mut service, &["policy", "rpo_ms"], if is_on { RPO_MS as i64 } else { 0 });
+        }
+        // A command may wait meanwhile, and this one must not disturb its files.
+        fs::write(self.stage.base.join("policy.toml"), service.to_string())?;
+        Ok(self.aside("services apply -f policy.toml").map(drop)?)
     }
 
     /// Freezes the service, and returns the number of the window.
@@ -194,6 +224,9 @@ impl World<'_> {
                 drop(self.aside(&format!("resume {} --reason life", self.service))?)
             }
             Condition::Frozen => drop(self.aside(&format!("freeze remove {on} --reason life"))?),
+            Condition::AsksFirst | Condition::Holds | Condition::HardRpo => {
+                self.set_policy(condition, false)?
+            }
         }
         Ok(())
     }

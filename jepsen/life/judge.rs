@@ -22,8 +22,10 @@ const WRONG_SITE: &str = "(25006)";
 /// How long a step may pause writes under its conditions; `None`: two drawn faults explain any pause.
 fn allowed_ms(world: &World, Move { step, under, .. }: &Move) -> Option<u64> {
     let has = |condition| under.contains(&condition);
-    let (lacks_spare, is_held) =
-        (under.iter().any(|it| it.takes_spare()), has(Condition::Paused) || has(Condition::Frozen));
+    let (lacks_spare, is_held) = (
+        under.iter().any(|it| it.takes_spare()),
+        [Condition::Paused, Condition::Frozen, Condition::AsksFirst].into_iter().any(has),
+    );
     let pause = step.pause(&world.shape);
     // After the loss of the nodes the primary restarts, and the first grant waits for each instance's agent.
     let loses_nodes = matches!(step, Step::RestoreNodes | Step::RecoverQuorum);

@@ -9,6 +9,7 @@ mod instances;
 mod mishaps;
 mod nodes;
 mod pair;
+mod policies;
 mod roles;
 mod upkeep;
 
@@ -33,6 +34,9 @@ pub fn take(world: &mut World, step: Step, pick: u64) -> Done {
         Step::CrashPostgres => roles::crash,
         Step::DenyFailover => roles::deny,
         Step::Drill => roles::drill,
+        Step::ScheduledDrill => policies::schedule_drill,
+        Step::LoseNodes => policies::lose_nodes,
+        Step::CutReplication => policies::cut_replication,
         Step::Evacuate => roles::evacuate,
         Step::Restart => upkeep::restart,
         Step::RestartOne => upkeep::restart_one,

@@ -32,6 +32,7 @@ words! {
     /// What an operator, a host or the application does. `jepsen/life/steps` says how.
     Step:
     Switchover ScheduledSwitchover Failover LoseHost LoseRegion CrashPostgres DenyFailover Drill Evacuate
+    ScheduledDrill LoseNodes CutReplication
     Restart RestartOne RestartInPlace AbortRestart Reload Reinit
     RaiseSetting LowerSetting ChangeSetting MistakenSetting MistakenFile ChangePolicy GuardedChange
     AddInstance RemoveInstance ReplaceInstance LoseStateDir LoseAllStateDirs ReleaseAndAdopt
@@ -50,6 +51,7 @@ words! {
     /// A state that lasts over several steps. `jepsen/life/conditions.rs` says how it is made.
     Condition:
     DeadStandby SlowReplay Cut FailingStart ArchiveAway NodeAway NearlyFullDisk Paused Frozen
+    AsksFirst Holds HardRpo
 }
 
 /// How long a step may pause writes. The manual has the same table.
@@ -86,14 +88,15 @@ impl Step {
                 !is_pair
             }
             LogicalUpgrade | PhysicalUpgrade | RehearseUpgrade | MinorUpgrade => shape.older,
-            Drill | ClosedPrimary | DamagedPage => has_standby && !is_pair,
+            LoseNodes => !is_pair,
+            Drill | ScheduledDrill | ClosedPrimary | DamagedPage => has_standby && !is_pair,
             Switchover | ScheduledSwitchover | Failover | Evacuate | Reinit | ReplaceInstance
             | MistakenFile | DroppedSlot | Verify | ForeignStream | PausedReplay
             | DamagedStandby | OtherSystem => has_standby,
             DenyFailover | LoseStateDir => shape.has_spare(),
             LoweredSync => !shape.lease,
             SetTiming => shape.layout != Layout::Regions,
-            LoseRegion => shape.layout == Layout::Regions,
+            LoseRegion | CutReplication => shape.layout == Layout::Regions,
             UpgradeRegent => shape.origin == Origin::Previous,
             _ => true,
         }
@@ -126,11 +129,14 @@ impl Step {
             // These need each host, or set the same holds themselves.
             ReleaseAndAdopt | LoseAllStateDirs | ClosedPrimary | DenyFailover => {
                 matches!(condition, Condition::ArchiveAway | Condition::NodeAway)
+                    || condition.is_policy()
             }
             // These take a second node, or all.
-            RestoreNodes | RecoverQuorum | DamagedNode | LoseRegion => {
+            RestoreNodes | RecoverQuorum | DamagedNode | LoseRegion | LoseNodes => {
                 condition != Condition::NodeAway
             }
+            // A pause voids the promises.
+            CutReplication => condition != Condition::Paused,
             // These need the archive.
             ArchiveGap | DamagedPage => condition != Condition::ArchiveAway,
             _ => true,
@@ -145,6 +151,7 @@ impl Step {
             Failover
                 | LoseHost
                 | LoseRegion
+                | LoseNodes
                 | DamagedStandby
                 | OtherSystem
                 | CrashPostgres
@@ -166,7 +173,7 @@ impl Step {
             }
             LoseHost if shape.lease => Pause::Start,
             LoseHost => with_spare(Pause::RoleChange, Pause::Start),
-            RestartInPlace | LowerSetting | MistakenFile => Pause::Start,
+            RestartInPlace | LowerSetting | MistakenFile | ScheduledDrill => Pause::Start,
             Reinit | ReplaceInstance | DroppedSlot | DamagedStandby | OtherSystem => {
                 with_spare(Pause::None, Pause::Outage)
             }
@@ -175,7 +182,7 @@ impl Step {
             RestoreNodes | RecoverQuorum if !shape.lease => Pause::Cutover,
             DenyFailover | LoseAllStateDirs | ReleaseAndAdopt | ClosedPrimary | FillDisk
             | RestoreNodes | RecoverQuorum | PhysicalUpgrade | Takeover | LoseRegion
-            | ReadOnlyServer => Pause::Outage,
+            | ReadOnlyServer | CutReplication => Pause::Outage,
             _ => Pause::None,
         }
     }
@@ -190,7 +197,15 @@ impl Condition {
             Self::FailingStart => shape.instances == 3,
             Self::ArchiveAway => shape.layout != Layout::Pair,
             Self::NodeAway | Self::NearlyFullDisk | Self::Paused | Self::Frozen => true,
+            Self::AsksFirst => shape.instances > 1,
+            Self::Holds => shape.lease,
+            Self::HardRpo => shape.layout == Layout::Regions,
         }
+    }
+
+    /// Whether it is a declared policy, and no fault.
+    pub fn is_policy(self) -> bool {
+        matches!(self, Self::AsksFirst | Self::Holds | Self::HardRpo)
     }
 
     /// Whether it takes the spare instance. A life has at most one such condition at a time.
