@@ -38,8 +38,8 @@ const WITHIN: Duration = Duration::from_millis(1_500);
 pub struct Wanted {
     /// This instance.
     pub me: InstanceName,
-    /// The other instances; empty: no node has named them yet.
-    pub others: Vec<String>,
+    /// The other instances; `None`: no node has named them yet.
+    pub others: Option<Vec<String>>,
     /// Standby: its upstream.
     pub upstream: Option<Source>,
     /// Standby: it streams.
@@ -158,10 +158,8 @@ async fn own(engine: &dyn Database, now: &Wanted, problems: &mut Vec<String>) {
     if let Err(error) = engine.stay_connected(WITHIN).await {
         problems.push(chain("a session that is kept open", &error));
     }
-    if now.others.is_empty() {
-        return;
-    }
-    if let Err(error) = engine.ensure_slots(&now.others, WITHIN).await {
+    let Some(others) = &now.others else { return };
+    if let Err(error) = engine.ensure_slots(others, WITHIN).await {
         problems.push(chain("replication slots", &error));
     }
 }

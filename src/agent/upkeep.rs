@@ -102,7 +102,8 @@ impl Agent {
         let upstream = told.and_then(|told| told.upstream()).filter(|_| run == Run::Standby);
         let slots = answers.then(|| slots::Wanted {
             me: tools.me.clone(),
-            others: roster::others(&tools.declared, &tools.me),
+            others: (!tools.declared.is_empty())
+                .then(|| roster::others(&tools.declared, &tools.me)),
             upstream: upstream.and_then(|one| tools.source(&one.name).ok()),
             streams: local.streams(),
         });

@@ -101,3 +101,17 @@ async fn an_agent_that_starts_without_nodes_keeps_the_slot_of_an_absent_standby(
     rig.heal().await;
     load.all_kept(&rig).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_slot_of_the_last_standby_goes_when_that_is_removed() {
+    let rig = Rig::up("last-slot", Mode::Lease).await;
+    let primary = rig.redundant().await;
+    let (name, session) = (rig.name(primary), rig.access.host(primary, PATIENCE).await.unwrap());
+    rig.declare(|policy| policy.survive = regent_core::spec::Survive::Instance).await;
+    for at in (0..3).filter(|at| *at != primary) {
+        rig.kill_host(at);
+    }
+    rig.declare_all(|spec| spec.instances.retain(|one| one.name == name)).await;
+    let slots = async || session.client().query("SELECT 1 FROM pg_replication_slots", &[]).await;
+    until("no slot", async || slots().await.unwrap().is_empty()).await;
+}

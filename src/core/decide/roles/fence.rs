@@ -304,7 +304,8 @@ impl Look<'_> {
     /// no other instance.
     pub(super) fn way_back(&self, fence: &Fence, since: Micros, alone: bool) -> Option<Action> {
         let holder = self.role.holder.as_ref()?;
-        if since < BACK_AFTER || !self.is_fresh(holder) {
+        let has_heir = self.spec.heirs(holder).next().is_some();
+        if since < BACK_AFTER && has_heir || !self.is_fresh(holder) {
             return None;
         }
         let fresh_receipt = fence.receipts.get(holder)?;

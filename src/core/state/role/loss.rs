@@ -18,7 +18,7 @@ use crate::reason;
 use crate::reason::Reason;
 use crate::role::{CompleteProof, HolderInstant, Loss, OutProof, Position, Proof, Watermark};
 use crate::state::role::holder::{DENSE_MARKS, LastRenewal};
-use crate::state::version::REGIONS_LEVEL;
+use crate::state::version::{RECOVERY_LEVEL, REGIONS_LEVEL};
 use crate::time::Micros;
 use crate::timing::TtlAsk;
 
@@ -158,7 +158,11 @@ impl Case<'_> {
         } else {
             last.marks.len().saturating_sub(DENSE_MARKS)
         };
-        &last.marks[thinned..]
+        let recent = &last.marks[thinned..];
+        // A primary that was seen before its first commit has a watermark of the former epoch.
+        let epoch =
+            recent.last().map(|mark| mark.at.epoch).filter(|_| self.level >= RECOVERY_LEVEL);
+        &recent[recent.partition_point(|mark| Some(mark.at.epoch) < epoch)..]
     }
 
     /// What `held` may lack of the writes of one holder. `last` is its last renewal, and it was out

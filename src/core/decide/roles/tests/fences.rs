@@ -322,3 +322,15 @@ fn a_wish_for_whoever_cannot_be_primary_is_refused_and_nothing_is_fenced() {
         assert!(bench.role().fence.is_none());
     }
 }
+
+#[test]
+fn a_primary_without_an_heir_gets_its_role_back_at_once() {
+    let mut spec = spec(Mode::Lease);
+    spec.instances[1..].iter_mut().for_each(|one| one.priority = 0);
+    spec.policy.survive = crate::spec::Survive::Instance;
+    let mut bench = Bench::established(spec);
+    bench.open_fence(FenceKind::Failover { verdict: "operator".into(), to: None });
+    bench.receipt("a", Proof::Stopped, Some(90_000), true);
+    bench.decide_for(&["a", "b", "c"], 500);
+    assert_eq!((bench.proposals(), bench.holder()), (vec!["GrantRole".to_owned()], "a"));
+}
