@@ -121,7 +121,7 @@ pub struct Watchdog {
 }
 
 /// The port for health checks.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Http {
     /// `host:port`.
@@ -129,6 +129,12 @@ pub struct Http {
     /// `host:port` as routers reach it, if that is not `address`.
     #[serde(default)]
     pub advertise: Option<String>,
+    /// Tags of this instance, by which the health paths can filter.
+    #[serde(default)]
+    pub tags: std::collections::BTreeMap<String, String>,
+    /// `/metrics` has the metrics `patroni_*` too.
+    #[serde(default)]
+    pub patroni_metrics: bool,
 }
 
 impl Http {
@@ -145,7 +151,7 @@ impl Http {
     /// kernel.
     pub fn told_on(&self, bound: u16) -> String {
         match self.address.strip_suffix(":0").filter(|_| self.advertise.is_none()) {
-            Some(host) => Self { address: format!("{host}:{bound}"), advertise: None }.told(),
+            Some(host) => Self { address: format!("{host}:{bound}"), ..Self::default() }.told(),
             None => self.told(),
         }
     }

@@ -42,12 +42,13 @@ fn paths_are_relative_to_the_file_and_defaults_are_the_protocols() {
 #[test]
 fn routers_are_told_an_address_that_is_one_elsewhere_too() {
     let told = |address: &str, advertise: Option<&str>| {
-        Http { address: address.into(), advertise: advertise.map(Into::into) }.told()
+        Http { address: address.into(), advertise: advertise.map(Into::into), ..Http::default() }
+            .told()
     };
     assert_eq!(told("10.0.0.1:8008", None), "10.0.0.1:8008");
     assert_eq!((told("0.0.0.0:8008", None), told("[::]:81", None)), (":8008".into(), ":81".into()));
     assert_eq!(told("0.0.0.0:8008", Some("db1.lan:80")), "db1.lan:80");
-    let any = |address: &str| Http { address: address.into(), advertise: None }.told_on(81);
+    let any = |address: &str| Http { address: address.into(), ..Http::default() }.told_on(81);
     assert_eq!((any("127.0.0.1:0"), any("0.0.0.0:0")), ("127.0.0.1:81".into(), ":81".into()));
     assert_eq!(any("127.0.0.1:8008"), "127.0.0.1:8008");
 }

@@ -1,10 +1,14 @@
 //! What the port for health checks knows of the service: its instances, as the last instruction and the
 //! last probes have them.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use regent_core::id::InstanceName;
 use regent_core::role::observe::Sight;
 use regent_core::spec::InstanceSpec;
 use regent_rpc::convert::agent::Instruction;
+use serde_json::Value;
 
 /// A neighbour that answered within this time is running.
 const ANSWERED_MS: u64 = 5_000;
@@ -18,9 +22,16 @@ pub struct Roster {
     pub me: String,
     /// All instances, this one too.
     pub members: Vec<Member>,
-    /// The marks of this instance, as Patroni names its tags.
-    pub tags: Vec<(&'static str, String)>,
+    /// The tags of this instance that follow from the declaration, under Patroni's names.
+    pub tags: Tags,
+    /// The tags of the agent's file. They do not replace those.
+    pub own_tags: Tags,
+    /// The last instruction.
+    pub told: Option<Arc<Instruction>>,
 }
+
+/// Values by their names.
+pub type Tags = BTreeMap<String, String>;
 
 /// One instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,8 +54,8 @@ pub fn others(declared: &[InstanceSpec], me: &InstanceName) -> Vec<String> {
 }
 
 impl Roster {
-    /// From an instruction to the agent of `me`.
-    pub fn of(told: &Instruction, me: &InstanceName) -> Self {
+    /// Takes a new instruction.
+    pub fn take(&mut self, told: &Instruction) {
         let in_set =
             |name: &InstanceName| told.set.as_ref().is_some_and(|set| set.members.contains(name));
         let member = |one: &InstanceSpec| Member {
@@ -54,23 +65,13 @@ impl Roster {
             is_sync: in_set(&one.name),
             answers: false,
         };
-        let sources = told.settings.as_ref().map(|settings| &settings.clone_sources);
-        let tags = told.declared(me).map(|own| {
-            vec![
-                ("clonefrom", sources.is_some_and(|all| all.contains(me)).to_string()),
-                ("failover_priority", own.priority.to_string()),
-                ("host", own.locality.host.clone()),
-                ("nofailover", (own.priority == 0).to_string()),
-                ("region", own.locality.region.clone()),
-                ("zone", own.locality.zone.clone()),
-            ]
-        });
-        Self {
-            service: told.spec.name.to_string(),
-            me: me.to_string(),
-            members: told.spec.instances.iter().map(member).collect(),
-            tags: tags.unwrap_or_default(),
-        }
+        self.members = told.spec.instances.iter().map(member).collect();
+        (self.tags, self.told) = (tags_of(told, &self.me), Some(Arc::new(told.clone())));
+    }
+
+    /// Whether the last instruction names a pause.
+    pub fn is_paused(&self) -> bool {
+        self.told.as_ref().is_some_and(|told| told.paused.is_some())
     }
 
     /// Takes over what the last probes said of the neighbours.
@@ -84,6 +85,39 @@ impl Roster {
 
     /// Whether this instance has the tag with this value.
     pub fn has(&self, tag: &str, value: &str) -> bool {
-        self.tags.iter().any(|(name, own)| *name == tag && own == value)
+        self.tags.get(tag).or(self.own_tags.get(tag)).is_some_and(|own| own == value)
     }
+
+    /// All tags of this instance.
+    pub fn tags_json(&self) -> Value {
+        typed(&self.own_tags.clone().into_iter().chain(self.tags.clone()).collect())
+    }
+}
+
+/// The tags of an instance that follow from the declaration.
+pub fn tags_of(told: &Instruction, name: &str) -> Tags {
+    let Some(own) = told.spec.instances.iter().find(|one| one.name.as_str() == name) else {
+        return Tags::new();
+    };
+    let is_source = told.settings.iter().any(|it| it.clone_sources.contains(&own.name));
+    let all = [
+        ("clonefrom", is_source.to_string()),
+        ("failover_priority", own.priority.to_string()),
+        ("host", own.locality.host.clone()),
+        ("nofailover", (own.priority == 0).to_string()),
+        ("noloadbalance", (told.spec.policy.read_weights.0.get(&own.name) == Some(&0)).to_string()),
+        ("region", own.locality.region.clone()),
+        ("zone", own.locality.zone.clone()),
+    ];
+    all.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+}
+
+/// Patroni's tags keep their type: `true`, `100` and `"eu"`.
+pub fn typed(tags: &Tags) -> Value {
+    let typed = |text: &str| match (text.parse::<bool>(), text.parse::<u64>()) {
+        (Ok(yes), _) => Value::from(yes),
+        (_, Ok(number)) => number.into(),
+        _ => text.into(),
+    };
+    tags.iter().map(|(name, value)| (name.clone(), typed(value))).collect()
 }

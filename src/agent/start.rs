@@ -116,6 +116,9 @@ async fn assemble(
     let client = Client::of_agent(&config.nodes, Arc::clone(&tls))
         .map_err(|error| StartError::Client(error.to_string()))?;
 
+    let sources = http::Sources::of(&config, Arc::clone(&tls))
+        .map_err(|error| StartError::Client(error.to_string()))?;
+
     let (heard_tx, heard) = mpsc::channel(HEARD);
     let (reports, done) = mpsc::unbounded_channel();
     if let Some(weakness) = crate::pod_fencer::weakness(&guard) {
@@ -130,7 +133,8 @@ async fn assemble(
     let beat = Beat::new(Duration::from_millis(config.report_interval_ms))
         .shared_with(config.service.as_str());
     // The metrics name the service before a node has answered.
-    let roster = Roster { service: config.service.to_string(), ..Roster::default() };
+    let (service, me) = (config.service.to_string(), config.instance.to_string());
+    let roster = Roster { service, me, own_tags: config.http.tags.clone(), ..Roster::default() };
     let page = Arc::new(Mutex::new(Page { roster, ..Page::default() }));
     let speaker = Speaker {
         service: config.service.clone(),
@@ -282,7 +286,7 @@ async fn assemble(
         .map_err(|source| StartError::Http { address: address.clone(), source })?;
     let bound = listener.local_addr().map_err(|source| StartError::Http { address, source })?;
     tasks.spawn(erased(async move {
-        if let Err(error) = http::serve(listener, page).await {
+        if let Err(error) = http::serve(listener, page, sources).await {
             tracing::error!(%error, "the HTTP server failed; health checks get no answer");
         }
     }));

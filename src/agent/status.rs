@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use regent_core::agent::Naming;
@@ -137,6 +137,10 @@ pub struct Page {
     pub rests: bool,
     /// The SHA-256 of the loaded file `tls.ca`.
     pub bundle: Option<String>,
+    /// How far a standby has replayed its WAL.
+    pub replayed: u64,
+    /// When the nodes last renewed the session, in seconds since 1970; 0: never.
+    pub renewed_at_s: u64,
 }
 
 impl Page {
@@ -197,6 +201,12 @@ impl Status {
             if page.published != published {
                 self.unwritten.get_or_insert_with(Instant::now);
             }
+            if now.renewed_until.is_some() && now.renewed_until != page.renewed_until {
+                page.renewed_at_s = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
+            }
+            let seen = machine.local().seen.as_ref();
+            page.replayed =
+                seen.map_or(0, |(it, _)| it.position.end.0.saturating_sub(it.replay_lag_bytes));
             (page.published, page.naming, page.renewed_until) =
                 (published, now.naming, now.renewed_until);
             self.known = Some(now.clone());

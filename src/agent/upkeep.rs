@@ -12,7 +12,7 @@ use regent_engine::{Against, DeclaredSettings, Source};
 use tokio::sync::watch;
 
 use crate::cutover::Situation;
-use crate::roster::{self, Roster};
+use crate::roster;
 use crate::run::Agent;
 use crate::site::Duty;
 use crate::steps::Tools;
@@ -66,7 +66,7 @@ impl Agent {
         tools.site.clone_from(&told.site);
         tools.discard = matches!(told.work, Some((_, WorkKind::Reinit { discard: true })));
         tools.clone_sources = told.clone_sources(me).to_vec();
-        self.status.page.lock().roster = Roster::of(told, me);
+        self.status.page.lock().roster.take(told);
         let may_lead = told.declared(me).is_none_or(|one| one.electable());
         tools.engine.keep_delay(!told.counts(me) && !may_lead);
         let settings = told.settings.clone().unwrap_or_default();

@@ -20,8 +20,10 @@ use axum::{Json, Router};
 use parking_lot::Mutex;
 use regent_rpc::metrics::{TEXT_FORMAT, renamed, wants_deprecated};
 use serde::{Deserialize, Deserializer};
+use serde_json::Value;
 use tokio::net::TcpListener;
 
+pub use self::patroni::Sources;
 use crate::roster::Roster;
 use crate::status::{Page, Published};
 
@@ -74,8 +76,13 @@ fn parse_bytes(text: &str) -> Option<u64> {
 ///
 /// # Errors
 /// The listener's.
-pub async fn serve(listener: TcpListener, shared: SharedPage) -> std::io::Result<()> {
-    let app = paths(shared.clone());
+pub async fn serve(
+    listener: TcpListener,
+    shared: SharedPage,
+    sources: Sources,
+) -> std::io::Result<()> {
+    let app = paths(shared.clone(), sources.has_metrics)
+        .merge(patroni::paths(shared.clone(), sources.into()));
     axum::serve(accept::Accepted::new(listener, shared)?, app).await
 }
 
@@ -88,7 +95,14 @@ fn asked(yes: fn(&Published, &Wanted) -> bool) -> MethodRouter<SharedPage> {
             true => StatusCode::OK,
             false => StatusCode::SERVICE_UNAVAILABLE,
         };
-        (code, Json(now))
+        // Where a field of Patroni has the name of one of Regent, the latter stands.
+        let mut body = patroni::instance(&page, &now);
+        if let (Some(body), Ok(Value::Object(own))) =
+            (body.as_object_mut(), serde_json::to_value(now))
+        {
+            body.extend(own);
+        }
+        (code, Json(body))
     };
     on(MethodFilter::GET.or(MethodFilter::HEAD).or(MethodFilter::OPTIONS), answer)
 }
@@ -97,12 +111,17 @@ fn is_primary(now: &Published, _: &Wanted) -> bool {
     now.open && now.run == "primary"
 }
 
-fn is_replica(now: &Published, wanted: &Wanted) -> bool {
+fn is_readable(now: &Published, wanted: &Wanted) -> bool {
     now.takes_reads && wanted.lag.is_none_or(|most| now.lag_bytes <= most)
 }
 
+/// The weight 0 is Patroni's `noloadbalance`.
+fn is_replica(now: &Published, wanted: &Wanted) -> bool {
+    is_readable(now, wanted) && now.read_weight != Some(0)
+}
+
 /// A word means what it means to Patroni; what Regent has no like of is not there.
-fn paths(shared: SharedPage) -> Router {
+fn paths(shared: SharedPage, has_patroni_metrics: bool) -> Router {
     let mut app = Router::new();
     for path in ["/", "/primary", "/master", "/leader", "/read-write"] {
         app = app.route(path, asked(is_primary));
@@ -121,7 +140,7 @@ fn paths(shared: SharedPage) -> Router {
     for path in ["/standby-leader", "/standby_leader"] {
         app = app.route(path, asked(|_, _| false));
     }
-    for path in ["/read-only-sync", "/read-only-quorum"] {
+    for path in ["/read-only-sync", "/read-only-synchronous", "/read-only-quorum"] {
         let is_either = |now: &Published, wanted: &Wanted| {
             is_primary(now, wanted) || is_replica(now, wanted) && now.is_sync
         };
@@ -129,34 +148,31 @@ fn paths(shared: SharedPage) -> Router {
     }
     let reads =
         |now: &Published, wanted: &Wanted| is_primary(now, wanted) || is_replica(now, wanted);
-    app.route("/patroni", page_of(patroni::instance))
-        .route("/cluster", page_of(patroni::cluster))
-        .route("/read-only", asked(reads))
-        .route("/readiness", asked(reads))
+    let metrics = move |page, query| metrics_page(page, query, has_patroni_metrics);
+    app.route("/read-only", asked(reads))
+        .route(
+            "/readiness",
+            asked(|now, wanted| is_primary(now, wanted) || is_readable(now, wanted)),
+        )
         .route("/health", asked(|now, _| now.answers))
         .route("/liveness", asked(|_, _| true))
-        .route("/metrics", axum::routing::get(metrics_page))
+        .route("/metrics", axum::routing::get(metrics))
         .with_state(shared)
-}
-
-fn page_of(text: fn(&Published, &Roster) -> serde_json::Value) -> MethodRouter<SharedPage> {
-    let answer = move |State(page): State<SharedPage>| async move {
-        let page = page.lock();
-        Json(text(&page.at(regent_fencer::clock::now()), &page.roster))
-    };
-    axum::routing::get(answer)
 }
 
 async fn metrics_page(
     State(page): State<SharedPage>,
     RawQuery(query): RawQuery,
+    has_patroni_metrics: bool,
 ) -> impl IntoResponse {
     let page = page.lock().clone();
     let (service, now) = (&page.roster.service, page.at(regent_fencer::clock::now()));
     let text = metrics::text(service, &now, page.restorable.as_ref()) + &metrics::of_agent(&page);
     let deprecated = wants_deprecated(query.as_deref());
     let text = renamed(&text, deprecated, |old| metrics::successor(service, old));
-    ([(CONTENT_TYPE, TEXT_FORMAT)], text)
+    let more =
+        if has_patroni_metrics { patroni::metrics::text(&page, &now) } else { String::new() };
+    ([(CONTENT_TYPE, TEXT_FORMAT)], more + &text)
 }
 
 #[cfg(test)]

@@ -10,8 +10,9 @@ use super::*;
 use crate::roster::Member;
 use crate::site::Partitions;
 
-fn page(published: Published) -> SharedPage {
-    let tags = vec![("zone", "a".to_owned()), ("nofailover", "false".to_owned())];
+pub fn page(published: Published) -> SharedPage {
+    let tags = [("zone", "a"), ("nofailover", "false")].map(|(a, b)| (a.into(), b.into())).into();
+    let own_tags = [("zone", "b"), ("rack", "7")].map(|(a, b)| (a.into(), b.into())).into();
     let member = |name: &str, leads| Member {
         name: name.into(),
         address: format!("{name}.example.org:5432"),
@@ -20,7 +21,8 @@ fn page(published: Published) -> SharedPage {
         answers: true,
     };
     let members = vec![member("pg1", true), member("pg2", false)];
-    let roster = Roster { service: "orders".into(), me: "pg1".into(), members, tags };
+    let roster =
+        Roster { service: "orders".into(), me: "pg1".into(), members, tags, own_tags, told: None };
     let renewed_until = Some(regent_fencer::clock::now().plus(Micros::from_ms(60_000)));
     let [own, other] = ["emea", "amer"].map(|name| name.parse::<PartitionName>().unwrap());
     let partitions = Partitions { writes: vec![own.clone()], reads: vec![own, other] };
@@ -37,7 +39,7 @@ fn page(published: Published) -> SharedPage {
 async fn served(published: Published) -> std::net::SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    tokio::spawn(serve(listener, page(published)));
+    tokio::spawn(serve(listener, page(published), Sources::default()));
     address
 }
 
@@ -59,7 +61,7 @@ async fn code(to: std::net::SocketAddr, method: &str, path: &str) -> u16 {
     answer.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("a status line")
 }
 
-fn primary() -> Published {
+pub fn primary() -> Published {
     Published { run: "primary", open: true, answers: true, ..Published::default() }
 }
 
@@ -113,7 +115,11 @@ async fn every_path_says_what_it_says_to_patronis_users() {
         ("/replica?tag_unknown=a", [503, 503, 503, 503]),
         ("/replica?other=a", [503, 200, 200, 503]),
         ("/patroni", [200, 200, 200, 200]),
-        ("/cluster", [200, 200, 200, 200]),
+        ("/replica?tag_rack=7", [503, 200, 200, 503]),
+        ("/replica?tag_zone=b", [503, 503, 503, 503]),
+        // No node has answered.
+        ("/cluster", [503, 503, 503, 503]),
+        ("/config", [503, 503, 503, 503]),
         ("/read-only", [200, 200, 200, 503]),
         ("/readiness", [200, 200, 200, 503]),
         ("/health", [200, 200, 200, 503]),
@@ -146,14 +152,14 @@ async fn scripts_for_patroni_find_the_primary_and_the_state() {
     let shown = page("/patroni").await;
     assert_eq!((&shown["role"], &shown["state"]), (&"primary".into(), &"running".into()));
     assert_eq!((&shown["timeline"], &shown["xlog"]["location"]), (&3.into(), &4096.into()));
-    assert_eq!(shown["tags"], serde_json::json!({ "nofailover": false, "zone": "a" }));
+    assert_eq!(shown["tags"], serde_json::json!({ "nofailover": false, "rack": 7, "zone": "a" }));
     let shown = page("/cluster").await;
     let members = shown["members"].as_array().unwrap();
     let leader = members.iter().find(|one| one["role"] == "leader").unwrap();
     assert_eq!((&leader["host"], &leader["port"]), (&"pg1.example.org".into(), &5432.into()));
     assert_eq!(
         (&members[1]["role"], &members[1]["state"]),
-        (&"quorum_standby".into(), &"streaming".into())
+        (&"quorum_standby".into(), &"running".into())
     );
 }
 
@@ -162,7 +168,7 @@ async fn scripts_for_patroni_find_the_primary_and_the_state() {
 fn the_page_of_all_instances_names_no_leader_that_may_have_lost_its_right() {
     let role = |page: &Page, at: usize| {
         let now = page.at(regent_fencer::clock::now());
-        patroni::cluster(&now, &page.roster)["members"][at]["role"].as_str().unwrap().to_owned()
+        patroni::cluster::page(page, &now, None)["members"][at]["role"].as_str().unwrap().to_owned()
     };
     let shared = page(primary());
     let mut page = shared.lock();
@@ -210,4 +216,33 @@ async fn who_says_nothing_keeps_nobody_from_being_answered() {
         silent.push(TcpStream::connect(to).await.unwrap());
     }
     assert_eq!(code(to, "GET", "/primary").await, 200);
+}
+
+#[tokio::test]
+async fn a_standby_with_the_weight_0_is_ready_and_gets_no_reads() {
+    let to = served(Published { read_weight: Some(0), ..standby(true) }).await;
+    for (path, wanted) in
+        [("/replica", 503), ("/quorum", 503), ("/read-only", 503), ("/readiness", 200)]
+    {
+        assert_eq!(code(to, "GET", path).await, wanted, "{path}");
+    }
+}
+
+#[test]
+fn a_flag_of_patroni_is_there_only_while_it_is_set() {
+    let conditions = [("restart_pending", "max_connections".to_owned())].into();
+    for (published, is_set) in
+        [(Published { conditions, ..standby(true) }, true), (standby(false), false)]
+    {
+        let page = page(published).lock().clone();
+        let now = page.at(regent_fencer::clock::now());
+        let (shown, metrics) =
+            (patroni::instance(&page, &now), patroni::metrics::text(&page, &now));
+        for flag in ["pending_restart", "quorum_standby"] {
+            assert_eq!(shown.get(flag).is_some(), is_set, "{flag}");
+            let line =
+                format!("patroni_{flag}{{scope=\"orders\",name=\"pg1\"}} {}\n", u8::from(is_set));
+            assert!(metrics.contains(&line), "{metrics}");
+        }
+    }
 }

@@ -1,0 +1,238 @@
+//! `/cluster`: all instances, as the leader of the nodes sees them.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use regent_core::calendar::utc;
+use regent_core::id::ServiceName;
+use regent_core::role::Lsn;
+use regent_core::role::condition::ConditionKind;
+use regent_core::time::WallMs;
+use regent_rpc::client::Client;
+use regent_rpc::convert::common::Freshness;
+use regent_rpc::convert::words::WindowKind;
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::observation::Run;
+use serde_json::{Value, json};
+
+use super::instance::{replication_state, state};
+use crate::roster::{Member, tags_of, typed};
+use crate::status::{Page, Published};
+
+/// Requests within this time share one answer of the nodes, so that the open port cannot load them.
+const SHARED_FOR: Duration = Duration::from_millis(500);
+const WITHIN: Duration = Duration::from_secs(2);
+/// An older report says nothing about the present. A resting standby reports more often.
+const RECENT_MS: u64 = 5_000;
+
+/// One answer of the nodes.
+#[derive(Debug, Default)]
+pub struct Known {
+    explained: v1::ExplainResponse,
+    windows: Vec<v1::Window>,
+}
+
+/// Asks the nodes when the page is requested, and at no other time.
+pub struct Nodes {
+    client: Client,
+    service: ServiceName,
+    last: tokio::sync::Mutex<Option<(Instant, Option<Arc<Known>>)>>,
+}
+
+impl Nodes {
+    pub fn new(client: Client, service: ServiceName) -> Self {
+        Self { client: client.with_timeout(WITHIN), service, last: Default::default() }
+    }
+
+    pub(super) async fn ask(&self) -> Option<Arc<Known>> {
+        let mut last = self.last.lock().await;
+        if let Some((_, known)) = last.as_ref().filter(|(at, _)| at.elapsed() < SHARED_FOR) {
+            return known.clone();
+        }
+        let windows = self.client.list_windows(Freshness::Linearizable);
+        let both = tokio::try_join!(self.client.explain(&self.service), windows).ok();
+        let known =
+            both.map(|(explained, all)| Arc::new(Known { explained, windows: all.windows }));
+        *last = Some((Instant::now(), known.clone()));
+        known
+    }
+}
+
+impl Known {
+    fn report(&self, name: &str) -> Option<&v1::Observation> {
+        let fact = self.explained.instances.iter().find(|it| it.instance == name)?.fact.as_ref()?;
+        fact.observation.as_ref().filter(|_| fact.lost_ms.is_none() && fact.age_ms <= RECENT_MS)
+    }
+
+    fn scheduled_switchover(&self, service: &str, from: &str) -> Option<Value> {
+        let planned =
+            self.windows.iter().filter_map(|it| Some((it.next?.from_ms, it.spec.as_ref()?)));
+        let own = planned
+            .filter(|(_, it)| it.kind() == WindowKind::Switchover && it.services == [service]);
+        let (at_ms, spec) = own.min_by_key(|(at_ms, _)| *at_ms)?;
+        let mut shown = json!({ "at": utc(WallMs(at_ms)).replace('Z', "+00:00"), "from": from });
+        if !spec.to.is_empty() {
+            shown["to"] = spec.to.as_str().into();
+        }
+        Some(shown)
+    }
+}
+
+/// Without `known`, the page has what this agent sees by itself.
+pub fn page(page: &Page, now: &Published, known: Option<&Known>) -> Value {
+    let roster = &page.roster;
+    let leader = roster.members.iter().find(|one| one.leads).map_or("", |one| &one.name);
+    let leader_end = known.and_then(|it| it.report(leader)?.position).map_or(0, |at| at.end);
+    let members = roster.members.iter().map(|one| {
+        let mut shown = member(one, page, now);
+        if let Some(known) = known {
+            add_report(&mut shown, one, known.report(&one.name), leader_end);
+        }
+        shown
+    });
+    let mut members = Vec::from_iter(members);
+    members.sort_by(|one, other| one["name"].as_str().cmp(&other["name"].as_str()));
+    let mut shown = json!({ "members": members, "scope": roster.service });
+    let role = known.and_then(|it| it.explained.role.as_ref());
+    if role.map_or(roster.is_paused(), |role| role.paused.is_some()) {
+        shown["pause"] = true.into();
+    }
+    if let Some(planned) = known.and_then(|it| it.scheduled_switchover(&roster.service, leader)) {
+        shown["scheduled_switchover"] = planned;
+    }
+    shown
+}
+
+fn member(one: &Member, page: &Page, now: &Published) -> Value {
+    let is_me = one.name == page.roster.me;
+    let (host, port) = one.address.rsplit_once(':').unwrap_or((&one.address, ""));
+    // Scripts send writes to the leader. So none is named that may have lost its right (S8).
+    let serves = if is_me { now.open } else { now.is_current && one.answers };
+    let role = match (one.leads, one.is_sync) {
+        (true, _) if serves => "leader",
+        (true, _) => "unknown",
+        (false, true) => "quorum_standby",
+        (false, false) => "replica",
+    };
+    let state = match (is_me, one.answers) {
+        (true, _) => replication_state(now).unwrap_or(state(now)),
+        (false, true) => "running",
+        (false, false) => "unknown",
+    };
+    let tags = match &page.roster.told {
+        _ if is_me => page.roster.tags_json(),
+        Some(told) => typed(&tags_of(told, &one.name)),
+        None => json!({}),
+    };
+    let mut shown = json!({
+        "name": one.name,
+        "role": role,
+        "state": state,
+        "host": host.trim_matches(['[', ']']),
+        "port": port.parse::<u16>().ok(),
+        // Tools parse this field of each member. The report has the agent's port.
+        "api_url": format!("http://{host}/patroni"),
+        "timeline": if is_me { now.timeline } else { 0 },
+        "tags": tags,
+    });
+    if !one.leads {
+        let is_known = is_me && now.run == "standby";
+        shown["lag"] = if is_known { now.lag_bytes.into() } else { "unknown".into() };
+    }
+    shown
+}
+
+fn add_report(shown: &mut Value, one: &Member, report: Option<&v1::Observation>, leader_end: u64) {
+    let Some(report) = report else {
+        shown["state"] = "unknown".into();
+        return;
+    };
+    let has = |kind: ConditionKind| report.conditions.iter().any(|it| it.kind == kind.as_str());
+    let streams = report.receiver.as_ref().is_some_and(|it| it.streams);
+    shown["state"] = Value::from(match report.run() {
+        Run::Standby if streams => "streaming",
+        Run::Standby if has(ConditionKind::ReadsArchive) => "in archive recovery",
+        Run::Primary | Run::Standby => "running",
+        Run::Starting => "starting",
+        Run::Stopping => "stopping",
+        Run::Rebuilding => "creating replica",
+        Run::Down => "stopped",
+    });
+    let host = one.address.rsplit_once(':').filter(|_| report.check.starts_with(':'));
+    shown["api_url"] =
+        format!("http://{}{}/patroni", host.map_or("", |it| it.0), report.check).into();
+    if has(ConditionKind::RestartPending) {
+        shown["pending_restart"] = true.into();
+    }
+    let at = report.position.filter(|_| matches!(report.run(), Run::Primary | Run::Standby));
+    let Some(at) = at else { return };
+    shown["timeline"] = at.timeline.into();
+    if !one.leads {
+        // The primary's report may be newer, so it counts only for a standby that hears nothing of it.
+        let unreceived = if streams { 0 } else { leader_end.saturating_sub(at.end) };
+        shown["lag"] = report.replay_lag_bytes.max(unreceived).into();
+        shown["lsn"] = Lsn(at.end).to_string().into();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::http::tests::{page as shared, primary};
+
+    fn view(name: &str, run: Run, end: u64, age_ms: u64) -> v1::InstanceView {
+        let observation = v1::Observation {
+            run: run.into(),
+            position: Some(v1::Position { end, timeline: 3, ..Default::default() }),
+            check: ":8008".into(),
+            conditions: vec![v1::Condition {
+                kind: "restart_pending".into(),
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        let fact = v1::Fact { age_ms, observation: Some(observation), ..Default::default() };
+        v1::InstanceView { instance: name.into(), fact: Some(fact), ..Default::default() }
+    }
+
+    fn shown(age_ms: u64) -> Value {
+        let (shared, mut known) = (shared(primary()), Known::default());
+        known.explained.instances =
+            vec![view("pg1", Run::Primary, 900, 0), view("pg2", Run::Standby, 100, age_ms)];
+        known.explained.role =
+            Some(v1::Role { paused: Some(Default::default()), ..Default::default() });
+        let window = |service: &str, from_ms| v1::Window {
+            spec: Some(v1::WindowSpec {
+                kind: "switchover".into(),
+                services: vec![service.into()],
+                ..Default::default()
+            }),
+            next: Some(v1::TimeSpan { from_ms, until_ms: from_ms + 1 }),
+            ..Default::default()
+        };
+        known.windows = vec![window("other", 0), window("orders", 60_000)];
+        let own = shared.lock();
+        page(&own, &own.at(regent_fencer::clock::now()), Some(&known))
+    }
+
+    #[test]
+    fn the_page_has_pause_schedule_and_the_lag_of_a_standby_without_a_stream() {
+        let (shown, at) = (shown(0), "1970-01-01T00:01:00.000+00:00");
+        assert_eq!(
+            (&shown["pause"], &shown["scheduled_switchover"]),
+            (&json!(true), &json!({ "at": at, "from": "pg1" }))
+        );
+        let wanted = json!({
+            "name": "pg2", "role": "quorum_standby", "state": "running", "host": "pg2.example.org",
+            "port": 5432, "api_url": "http://pg2.example.org:8008/patroni", "timeline": 3, "tags": {},
+            "lag": 800, "lsn": "0/64", "pending_restart": true,
+        });
+        assert_eq!(shown["members"][1], wanted);
+    }
+
+    #[test]
+    fn an_old_report_gives_no_state_and_no_lag() {
+        let standby = &shown(RECENT_MS + 1)["members"][1];
+        assert_eq!((&standby["state"], &standby["lag"]), (&json!("unknown"), &json!("unknown")));
+    }
+}

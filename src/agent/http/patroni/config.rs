@@ -1,0 +1,56 @@
+//! `/config`: the declaration, under the keys of Patroni's dynamic configuration.
+
+use regent_core::spec::{CoordinatorLoss, LossBound, Mode, TooFewSync};
+use regent_rpc::convert::agent::Instruction;
+use serde_json::{Value, json};
+
+/// Whether a value is a number, a size, a time or a switch. Any other text may have a password in it.
+fn is_plain(name: &str, value: &str) -> bool {
+    const WORDS: [&str; 8] = ["on", "off", "true", "false", "try", "always", "replica", "logical"];
+    const UNITS: [&str; 12] = ["", "B", "kB", "MB", "GB", "TB", "us", "ms", "s", "min", "h", "d"];
+    let unit = value.trim_start_matches(|c: char| c.is_ascii_digit() || "-.".contains(c));
+    // An extension may keep a numeric key in a setting of its own.
+    !name.contains('.')
+        && (WORDS.contains(&value) || unit.len() < value.len() && UNITS.contains(&unit.trim()))
+}
+
+pub fn page(told: &Instruction) -> Value {
+    let (policy, is_quorum) = (&told.spec.policy, told.spec.policy.mode == Mode::Quorum);
+    let parameters = told.settings.iter().flat_map(|it| &it.parameters).map(|(name, value)| {
+        (name.clone(), Value::from(if is_plain(name, value) { value } else { "(hidden)" }))
+    });
+    let parameters = Value::from_iter(parameters);
+    let mut shown = json!({
+        "ttl": policy.ttl_ms.div_ceil(1_000),
+        "synchronous_mode": if is_quorum { "quorum".into() } else { Value::from(false) },
+        "synchronous_mode_strict": is_quorum && policy.on_too_few_sync == TooFewSync::Block,
+        "synchronous_node_count": policy.sync_standbys,
+        "failsafe_mode": policy.on_coordinator_loss == CoordinatorLoss::Hold,
+        "postgresql": { "use_pg_rewind": true, "use_slots": true, "parameters": parameters },
+        // Monitors hash the page, and must also notice a change of a hidden value.
+        "regent": { "revision": told.policy.0 },
+    });
+    if policy.loss_bound.max_bytes != LossBound::ANY_BYTES {
+        shown["maximum_lag_on_failover"] = policy.loss_bound.max_bytes.into();
+    }
+    if told.paused.is_some() {
+        shown["pause"] = true.into();
+    }
+    shown
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_numbers_and_switches_are_shown() {
+        for value in ["100", "-1", "0.9", "4GB", "30 min", "on"] {
+            assert!(is_plain("work_mem", value), "{value}");
+        }
+        for value in ["hunter2", "s", "1234secret", "cp %p /x", "password=1", ""] {
+            assert!(!is_plain("archive_command", value), "{value}");
+        }
+        assert!(!is_plain("app.pin", "1234"));
+    }
+}

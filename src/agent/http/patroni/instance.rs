@@ -1,0 +1,79 @@
+//! `/patroni`: this instance.
+
+use regent_core::role::condition::ConditionKind;
+use serde_json::{Value, json};
+
+use crate::status::{Page, Published};
+
+pub fn has(now: &Published, kind: ConditionKind) -> bool {
+    now.conditions.contains_key(kind.as_str())
+}
+
+/// The state of the server. A standby's stream is another field.
+pub fn state(now: &Published) -> &'static str {
+    match now.run {
+        "primary" | "standby" if now.answers => "running",
+        "primary" | "standby" => "unknown",
+        "starting" => "starting",
+        "stopping" => "stopping",
+        "rebuilding" => "creating replica",
+        _ => "stopped",
+    }
+}
+
+pub fn replication_state(now: &Published) -> Option<&'static str> {
+    match now.run {
+        "standby" if now.streams => Some("streaming"),
+        "standby" if has(now, ConditionKind::ReadsArchive) => Some("in archive recovery"),
+        _ => None,
+    }
+}
+
+/// Whether this agent knows of no primary that holds its lease.
+pub fn is_unlocked(page: &Page, now: &Published) -> bool {
+    let leader = page.roster.members.iter().find(|one| one.leads);
+    let is_fenced = page.roster.told.as_ref().is_some_and(|told| told.fence.is_some());
+    !now.is_current || is_fenced || leader.is_none()
+}
+
+pub fn instance(page: &Page, now: &Published) -> Value {
+    let (roster, is_primary) = (&page.roster, now.run == "primary");
+    let mut shown = json!({
+        "state": state(now),
+        "role": if is_primary { "primary" } else { "replica" },
+        "tags": roster.tags_json(),
+        "dcs_last_seen": page.renewed_at_s,
+        "patroni": {
+            "version": super::VERSION.map(|it| it.to_string()).join("."),
+            "regent": regent_rpc::release::version(),
+            "scope": roster.service,
+            "name": roster.me,
+        },
+    });
+    if state(now) == "running" {
+        shown["timeline"] = now.timeline.into();
+        shown["xlog"] = match is_primary {
+            true => json!({ "location": now.end }),
+            false => json!({
+                "received_location": now.end,
+                "replayed_location": page.replayed,
+                "paused": has(now, ConditionKind::ReplayPaused),
+            }),
+        };
+    }
+    if let Some(state) = replication_state(now) {
+        shown["replication_state"] = state.into();
+    }
+    let flags = [
+        ("quorum_standby", now.is_sync),
+        ("pending_restart", has(now, ConditionKind::RestartPending)),
+        ("pause", roster.is_paused()),
+        ("cluster_unlocked", is_unlocked(page, now)),
+        ("failsafe_mode_is_active", now.held),
+    ];
+    // Some tools only look whether the key is there.
+    for (name, _) in flags.into_iter().filter(|(_, is_set)| *is_set) {
+        shown[name] = true.into();
+    }
+    shown
+}
