@@ -42,6 +42,7 @@ pub fn seen(it: regent_engine::Observation, senders: Vec<Sender>) -> Seen {
         receiver: it.receiver.map(receiver),
         senders,
         sync_names: it.sync_names,
+        lowers_commits: it.lowers_commits,
         overrides: it.overrides,
         disk_free_bytes: it.disk_free_bytes,
     }

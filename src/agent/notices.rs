@@ -83,6 +83,16 @@ pub(crate) fn log(notice: Notice) {
             found,
             "synchronous_standby_names was changed outside Regent; the committed value is put back"
         ),
+        Notice::CommitsLowered => {
+            tracing::warn!(
+                "the server's configuration lowers synchronous_commit; removing that value"
+            );
+        }
+        Notice::WitnessesLate(witnesses) => tracing::warn!(
+            witnesses,
+            "no node renews the lease, and witnesses have not flushed the recent WAL; \
+            the primary stops unless they catch up"
+        ),
         Notice::SessionsUnseen(why) => {
             tracing::warn!(why, "cannot reliably detect sessions that lower synchronous_commit");
         }

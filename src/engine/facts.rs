@@ -163,6 +163,8 @@ pub struct Observation {
     pub sync_names: String,
     /// `synchronous_commit` as the agent's own session has it.
     pub sync_commit: String,
+    /// A file of the server has lowered that setting for all sessions.
+    pub lowers_commits: bool,
     /// What lowers `synchronous_commit` for a role or a database.
     pub overrides: Vec<Override>,
     /// Sessions of clients, Regent's own left out.

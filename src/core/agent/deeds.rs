@@ -352,6 +352,7 @@ mod tests {
             receiver: None,
             senders: Vec::new(),
             sync_names: String::new(),
+            lowers_commits: false,
             overrides: Vec::new(),
             disk_free_bytes: 0,
         };

@@ -302,7 +302,10 @@ impl Local {
     /// found just now. Not at the first sight of them: a look may be older than the last change of ours.
     pub fn judge_names(&mut self, now: Reading) -> bool {
         let has_names = self.in_force.is_some() || self.blocked;
-        if !has_names || self.run() != Run::Primary || self.has_its_names() {
+        if !has_names
+            || self.run() != Run::Primary
+            || self.has_its_names() && !self.lowers_commits()
+        {
             self.strange_names = None;
             return false;
         }

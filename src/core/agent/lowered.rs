@@ -76,12 +76,27 @@ impl Local {
 
     /// Whether a strict policy wants clients out until the names are the set's again.
     pub(super) fn is_strange(&self, told: &LogView, now: Reading) -> bool {
-        told.is_strict && self.has_strange_names(now)
+        told.is_strict && (self.has_strange_names(now) || self.lowers_commits())
     }
 
     fn has_strange_names(&self, now: Reading) -> bool {
         let strange = self.strange_names.is_some_and(|it| now.since(it) >= STRANGE_TOLD_AFTER);
-        strange && self.run() == Run::Primary && self.in_force.is_some() && !self.has_its_names()
+        let has_names = self.in_force.is_some() || self.blocked;
+        strange && self.run() == Run::Primary && has_names && !self.has_its_names()
+    }
+
+    /// Whether a file lowers `synchronous_commit`. The next write of the names removes that line.
+    pub(super) fn lowers_commits(&self) -> bool {
+        self.run() == Run::Primary
+            && self.seen.as_ref().is_some_and(|(seen, _)| seen.lowers_commits)
+    }
+
+    /// Whether the last looks have found a way round the names, however briefly.
+    pub(super) fn has_way_round(&self) -> bool {
+        self.lowers_commits()
+            || self.strange_names.is_some()
+            || !self.lowered.sessions.is_empty()
+            || self.seen.as_ref().is_some_and(|(seen, _)| !seen.overrides.is_empty())
     }
 
     /// How the wait of commits was lowered.
@@ -90,6 +105,9 @@ impl Local {
         let mut found = Vec::new();
         if self.has_strange_names(now) {
             found.push(format!("synchronous_standby_names is {:?}", seen.sync_names));
+        }
+        if self.lowers_commits() {
+            found.push("the server's configuration lowers synchronous_commit".to_owned());
         }
         let refused = if told.is_strict { " (refused)" } else { "" };
         found.extend(seen.overrides.iter().map(|one| {

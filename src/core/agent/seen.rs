@@ -36,6 +36,8 @@ pub struct Seen {
     pub senders: Vec<Sender>,
     /// The names that commits wait for, as a new session has them.
     pub sync_names: String,
+    /// A file of the server has lowered `synchronous_commit` for all sessions.
+    pub lowers_commits: bool,
     /// What lowers `synchronous_commit` for a role or a database.
     pub overrides: Vec<Override>,
     /// Room on the disk of the data directory.

@@ -341,6 +341,7 @@ fn a_primary_that_crashed_before_its_epoch_writes_that_under_the_names_of_its_se
         receiver: None,
         senders: Vec::new(),
         sync_names: "nobody".into(),
+        lowers_commits: false,
         overrides: Vec::new(),
         disk_free_bytes: 0,
     };

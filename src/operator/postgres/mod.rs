@@ -15,6 +15,7 @@ mod plan;
 mod pod;
 mod policy;
 mod pooler;
+mod probe;
 mod provision;
 mod reconcile;
 mod record;

@@ -9,7 +9,7 @@ use super::plan::{Next, kept_standbys, must_run};
 use super::reconcile::{Pass, owned};
 use super::record::Member;
 use super::status::Report;
-use super::{declaration, drills, pod, pooler};
+use super::{declaration, pod, pooler, probe};
 use crate::api::{self, Kind};
 use crate::error::{Error, Result};
 use crate::object::{self, COMPONENT, INSTANCE_LABEL, ROLE_LABEL, bytes, is_deleted, label, text};
@@ -38,7 +38,7 @@ impl Pass<'_> {
                 .await?;
         }
         if self.spec.drills.as_ref().is_some_and(|all| !all.is_empty()) {
-            let name = self.owner.child(drills::PROBE);
+            let name = self.owner.child(probe::PROBE);
             self.certify(&name, format!("operator/{name}"), Vec::new()).await?;
         }
         if let Some(ca) = bundle {

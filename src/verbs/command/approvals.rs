@@ -274,7 +274,9 @@ fn answered_so(context: &Context, id: u64, said_yes: bool, answered: &v1::Answer
             question::needs_of(asked.unwrap_or(&Default::default()), &terms)
         ),
     });
-    if let Some(asked) = asked.filter(|it| decided == Some(true) && promotes(it)) {
+    if let Some(asked) = asked
+        .filter(|it| decided == Some(true) && promotes(it) && question::plain_answers(it).is_none())
+    {
         let then = match asked.without_out {
             true => "Regent does not wait for proof that the old primary has stopped",
             false => {

@@ -172,3 +172,21 @@ async fn names_changed_by_hand_are_put_back_and_no_promised_row_is_lost_afterwar
     load.progress(100).await;
     load.all_kept(&rig).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_setting_that_lowers_the_commits_of_all_sessions_is_removed() {
+    let rig = Rig::up("lowered-all", Mode::Quorum).await;
+    let primary = rig.redundant().await;
+    rig.resting().await;
+    let auto = rig.instances()[primary].data_dir().join("postgresql.auto.conf");
+    let text = std::fs::read_to_string(&auto).unwrap_or_default();
+    std::fs::write(&auto, format!("{text}\nsynchronous_commit = 'off'\n")).unwrap();
+    let postmaster = rig.postmaster(primary).await.pid.to_string();
+    assert!(Command::new("kill").args(["-HUP", &postmaster]).status().unwrap().success());
+    let is_removed =
+        async || !std::fs::read_to_string(&auto).unwrap().contains("\nsynchronous_commit");
+    until("the file to be clean", is_removed).await;
+    let session = rig.access.host(primary, PATIENCE).await.unwrap();
+    let shown = async || session.client().query_one("SHOW synchronous_commit", &[]).await.unwrap();
+    until("the setting in force", async || shown().await.get::<_, &str>(0) == "on").await;
+}

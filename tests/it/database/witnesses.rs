@@ -72,6 +72,7 @@ async fn without_any_node_no_write_fails_until_a_witness_is_lost_too() {
     let fault = Instant::now();
     until("the end of the hold", async || rig.postgres(primary).is_empty()).await;
     assert!(last_ack(&load.writer.ledger()) < fault + TTL);
+    assert!(rig.log(primary).contains(&format!("witnesses=\"{}\"", rig.name((primary + 1) % 3))));
     rig.heal().await;
     load.progress(100).await;
     load.all_kept(&rig).await;

@@ -98,6 +98,7 @@ impl World {
             receiver,
             senders: server.senders.iter().map(sender).collect(),
             sync_names: server.names.text(),
+            lowers_commits: false,
             overrides: Vec::new(),
             disk_free_bytes: 0,
         };

@@ -177,6 +177,10 @@ pub enum Notice {
     Condition(ConditionKind, Option<String>),
     /// `synchronous_standby_names` was changed to this value outside Regent.
     NamesChanged(String),
+    /// A file of the server has lowered `synchronous_commit`.
+    CommitsLowered,
+    /// The hold ends soon, because these witnesses lag.
+    WitnessesLate(String),
     /// The agent can hardly see which sessions lower `synchronous_commit`, for this reason.
     SessionsUnseen(String),
     /// The checkpoint for this switchover is over.

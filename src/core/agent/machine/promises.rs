@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Effect, Machine, SessionFacts};
+use super::{Effect, Machine, Notice, SessionFacts};
 use crate::agent::calm::RENEWAL_LATE;
 use crate::agent::flushes::Flushes;
 use crate::agent::{Lag, Seen, Step};
@@ -52,6 +52,8 @@ pub(super) struct Promised {
     lasts: Micros,
     /// The shell makes nudges.
     is_nudging: bool,
+    /// The log has a line about the witnesses that lag now.
+    has_warned: bool,
 }
 
 impl Promised {
@@ -71,7 +73,8 @@ impl Machine {
     }
 
     pub(super) fn note_exposure(&mut self) {
-        if self.may_acknowledge() {
+        // A commit that passes the block voids the promise, until a witness has it.
+        if self.may_acknowledge() || self.leads() && self.local.has_way_round() {
             self.promised.exposed = self.facts.now;
         }
     }
@@ -131,6 +134,22 @@ impl Machine {
         };
         let ends = right.witnessed.into_iter().chain(from.map(|at| at.plus(*lasts)));
         right.witnessed = ends.reduce(Reading::later);
+        self.warn_of_witnesses();
+    }
+
+    fn warn_of_witnesses(&mut self) {
+        let (Promised { binds, nudges, lasts, .. }, now) = (&self.promised, self.now());
+        let is_short = |end: Option<Reading>| end.is_none_or(|end| end.since(now).0 < lasts.0 / 3);
+        let all = binds
+            .hold
+            .iter()
+            .flat_map(|it| &it.witnesses)
+            .filter(|_| is_short(self.lease.right.lease));
+        let late = all.filter(|name| is_short(nudges.of(name).map(|at| at.plus(*lasts))));
+        let late = Vec::from_iter(late.map(InstanceName::as_str)).join(", ");
+        if !std::mem::replace(&mut self.promised.has_warned, !late.is_empty()) && !late.is_empty() {
+            self.log(Notice::WitnessesLate(late));
+        }
     }
 
     /// Whether the lease may end before the next renewal is acknowledged.

@@ -67,7 +67,10 @@ impl Machine {
         self.local.observed(asked, seen, now);
         self.end_foreign_streams(foreign);
         if self.work.busy.is_none() && self.local.judge_names(now) {
-            self.log(Notice::NamesChanged(self.local.shown_names().to_owned()));
+            self.log(match self.local.lowers_commits() {
+                true => Notice::CommitsLowered,
+                false => Notice::NamesChanged(self.local.shown_names().to_owned()),
+            });
         }
         // The primary may be gone, so the leader needs this agent's view of it at once.
         if streamed && !self.local.streams() {

@@ -172,6 +172,7 @@ impl Bench {
             receiver: None,
             senders: Vec::new(),
             sync_names: String::new(),
+            lowers_commits: false,
             overrides: Vec::new(),
             disk_free_bytes: 0,
         });

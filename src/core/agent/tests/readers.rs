@@ -73,6 +73,7 @@ fn a_stream_that_a_standby_was_just_told_to_leave_lets_no_readers_in() {
             receiver: Some(from(address)),
             senders: Vec::new(),
             sync_names: "nobody".into(),
+            lowers_commits: false,
             overrides: Vec::new(),
             disk_free_bytes: 0,
         };

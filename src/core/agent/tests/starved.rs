@@ -40,6 +40,7 @@ impl Standby {
             receiver: None,
             senders: Vec::new(),
             sync_names: String::new(),
+            lowers_commits: false,
             overrides: Vec::new(),
             disk_free_bytes: 0,
         };

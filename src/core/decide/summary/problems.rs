@@ -284,8 +284,7 @@ impl Evidence<'_> {
                 add(Code::RpoUnknown, what, reason!(next_check_link, region));
             }
         }
-        if let Some((why, next)) = self.why_rpo_unproven().filter(|_| summary.writes == Writes::Ok)
-        {
+        if let Some((why, next)) = self.why_rpo_unproven(summary.writes) {
             add(Code::RpoUnproven, reason!(health_rpo_unproven, rpo_ms, why), next);
         }
         let closed =
@@ -305,11 +304,15 @@ impl Evidence<'_> {
     }
 
     /// Why the last renewal does not promise the declared hard RPO, with the next step.
-    fn why_rpo_unproven(&self) -> Option<(Reason, Reason)> {
+    fn why_rpo_unproven(&self, writes: Writes) -> Option<(Reason, Reason)> {
         let (service, state) = (&self.spec.name, self.view.state);
         self.spec.policy.placement.hard_rpo_ms()?;
         let case = Case::of(state, service, None).filter(|case| case.hard_rpo().is_none())?;
         let (primary, seen) = (case.role.holder.as_ref()?, self.primary_report()?);
+        let blocks = seen.condition(ConditionKind::RpoBlocks).is_some();
+        if writes != Writes::Ok && !blocks {
+            return None;
+        }
         let annex = state.annexes().get(service).cloned().unwrap_or_default();
         Some(if annex.rpo_lifted.is_some() {
             (reason!(rpo_lifted), reason!(next_start_remote_standby))
@@ -321,6 +324,8 @@ impl Evidence<'_> {
             (reason!(agent_knows_no_block, primary), Reason::NONE)
         } else if case.last()?.report.armed == Armed::Weak {
             (reason!(health_fencer_weak, instance = primary), reason!(next_arm_fencer))
+        } else if blocks {
+            (reason!(rpo_passed), Reason::NONE)
         } else {
             // The next renewal has the promise, or commits wait by then.
             return None;

@@ -14,6 +14,7 @@ use crate::role::observe::Run;
 use crate::role::{Lsn, Position, SyncSet};
 use crate::spec::{InstanceSpec, Mode};
 use crate::state::permits::Answer;
+use crate::state::role::judge::Case;
 use crate::time::Reading;
 
 /// Twice the time for which a query may hold up replay by PostgreSQL's default.
@@ -126,7 +127,17 @@ impl Evidence<'_> {
     }
 
     pub fn region_loss(&self, instances: &[InstanceSummary]) -> Exposure {
-        self.exposure(instances, |it, primary| it.locality.region != primary.locality.region)
+        let case = Case::of(self.view.state, &self.spec.name, None);
+        let is_remote = |it: &InstanceSummary, primary: &InstanceSpec| {
+            it.locality.region != primary.locality.region
+        };
+        match (self.exposure(instances, is_remote), case.and_then(|it| it.hard_rpo())) {
+            // The lag also counts the time in which commits have waited.
+            (Exposure::About(lag), Some((ms, _))) if lag.ms > ms => {
+                Exposure::About(Lag { ms, is_lower_bound: false, ..lag })
+            }
+            (usual, _) => usual,
+        }
     }
 
     fn exposure(

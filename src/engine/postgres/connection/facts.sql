@@ -7,6 +7,9 @@ SELECT * FROM (SELECT pg_is_in_recovery() AS in_recovery,
     CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() ELSE false END AS paused,
     current_setting('synchronous_standby_names') AS names,
     current_setting('synchronous_commit') AS sync_commit,
+    CASE WHEN current_setting('synchronous_commit') IN ('on', 'remote_apply') THEN false
+      ELSE EXISTS (SELECT FROM pg_settings
+        WHERE name = 'synchronous_commit' AND source = 'configuration file') END AS lowers_commits,
     (pg_control_system()).system_identifier AS system,
     cardinality(ARRAY(SELECT pid FROM pg_stat_get_activity(NULL) WHERE backend_type = 'client backend'
       AND NOT starts_with(pg_get_userbyid(usesysid), 'regent_'))) AS clients,

@@ -192,6 +192,7 @@ async fn observe(link: &Link, disk_free_bytes: u64, by: Instant) -> Result<Obser
         slots: slots.into_iter().map(|(slot, _)| slot).collect(),
         sync_names: get(facts, "names")?,
         sync_commit: get(facts, "sync_commit")?,
+        lowers_commits: get(facts, "lowers_commits")?,
         overrides,
         client_count: get::<i32>(facts, "clients")?.unsigned_abs(),
         replay_paused: get(facts, "paused")?,

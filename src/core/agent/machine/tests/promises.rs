@@ -38,6 +38,8 @@ struct Rig {
     is_nudging: bool,
     is_blocked: bool,
     is_dead: bool,
+    /// A file lowers `synchronous_commit`, until the agent writes the names.
+    is_lowered: bool,
     /// The WAL is one byte for each microsecond. These are the commits of clients.
     acked: Vec<u64>,
     wal: u64,
@@ -65,6 +67,7 @@ impl Rig {
             is_nudging: false,
             is_blocked: false,
             is_dead: false,
+            is_lowered: false,
             acked: Vec::new(),
             wal: 0,
             flushed: [0; 2],
@@ -229,6 +232,7 @@ impl Rig {
                 other => panic!("{other}"),
             };
             self.is_blocked |= *step == Step::Block;
+            self.is_lowered &= !matches!(step, Step::Block | Step::SetNames(_));
             self.on(Event::StepEnded(id, Ok(done)));
         }
         if self.is_nudging && self.wal == now.boottime_us {
@@ -247,6 +251,7 @@ impl Rig {
             receiver: None,
             senders: ["b", "c"].into_iter().zip(self.flushed).map(sender).collect(),
             sync_names: if self.is_blocked { "nobody".into() } else { String::new() },
+            lowers_commits: self.is_lowered,
             overrides: Vec::new(),
             disk_free_bytes: 0,
         });
@@ -327,6 +332,18 @@ pub(crate) fn the_fencer_keeps_the_rpo_for_an_agent_that_freezes_just_before_the
     rig.play(&[Streams(0, false), Streams(1, false), Passes(2_750), Frozen(true), Passes(10_000)]);
     assert!(rig.is_dead && !rig.is_blocked);
     assert!(rig.promises().rpo.is_some() && rig.wal - rig.flushed[0] <= RPO_MS * 1_000);
+}
+
+#[test]
+fn a_lowered_setting_is_removed_during_a_block_and_voids_the_promise_until_a_standby_catches_up() {
+    let mut rig = Rig::new(false, true);
+    rig.play(&[Streams(0, false), Streams(1, false), Passes(10_000)]);
+    assert!(rig.is_blocked && rig.promises().rpo.is_some());
+    rig.is_lowered = true;
+    rig.play(&[Passes(10_000)]);
+    assert!(!rig.is_lowered && rig.is_blocked && !rig.is_dead && rig.promises().rpo.is_none());
+    rig.play(&[Streams(0, true), Passes(2_000)]);
+    assert!(rig.serves() && rig.promises().rpo.is_some());
 }
 
 proptest! {

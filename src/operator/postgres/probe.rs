@@ -1,0 +1,93 @@
+//! Keeps the schedules of the field `drills` in the log, and the pod that runs `regent drill probe` for them.
+
+use regent_rpc::convert::common::Freshness;
+use serde_json::{Value, json};
+
+use super::drills::changes;
+use super::facts::{named, trouble};
+use super::manifests::Owner;
+use super::plan::Next;
+use super::pod::{self, SECRET_MODE};
+use super::reconcile::{Pass, owned};
+use super::record::Record;
+use crate::error::{Error, Result};
+use crate::object::{COMPONENT, label};
+use crate::{api, certificates};
+
+pub const PROBE: &str = "probe";
+
+/// The probe logs in as the application does, and follows the write route.
+fn deployment(owner: Owner<'_>, record: &Record, nodes: &[String]) -> Value {
+    let (name, build) = (owner.child(PROBE), &record.target);
+    let command = [
+        "regent",
+        "drill",
+        "probe",
+        owner.name(),
+        "--dsn-ca=/etc/regent/tls/ca.crt",
+        &format!("--endpoints={}", nodes.join(",")),
+        "--cert=/etc/regent/tls/tls.crt",
+        "--key=/etc/regent/tls/tls.key",
+        "--ca=/etc/regent/tls/ca.crt",
+    ];
+    let mut probe =
+        pod::container(PROBE, &build.regent_image, &command, &[("tls", "/etc/regent/tls")]);
+    let from_secret = |(name, key)| {
+        let source = json!({ "name": owner.child("app"), "key": key });
+        json!({ "name": name, "valueFrom": { "secretKeyRef": source } })
+    };
+    let login = [("PGUSER", "username"), ("PGPASSWORD", "password"), ("PGDATABASE", "dbname")];
+    probe["env"] = login.map(from_secret).into_iter().collect();
+    let volumes = json!([
+        { "name": "tls", "secret": { "secretName": format!("{name}-tls"), "defaultMode": SECRET_MODE } },
+    ]);
+    let mut template = pod::template(owner.labels(PROBE), &[], &[probe], volumes);
+    build.pod.template.placement().merge_into(&mut template);
+    json!({ "metadata": owner.metadata(&name, PROBE), "spec": {
+        "replicas": 1,
+        "selector": { "matchLabels": owner.selector(PROBE) },
+        "template": template,
+    }})
+}
+
+impl Pass<'_> {
+    /// The Deployment comes first and goes last, so a service without one has no schedule to remove.
+    pub async fn drills(&self) -> Result<Option<Next>> {
+        let (name, wanted) =
+            (self.owner.child(PROBE), self.spec.drills.as_deref().unwrap_or_default());
+        if !wanted.is_empty() {
+            let mut deployment = deployment(self.owner, &self.record, &self.link.endpoints);
+            // A container reads its variables only at its start.
+            deployment["spec"]["template"]["metadata"]["annotations"][pod::INPUTS] =
+                self.passwords["metadata"]["resourceVersion"].clone();
+            self.kube.apply(api::DEPLOYMENT, deployment).await?;
+        } else if named(&owned(self.kube, self.owner, api::DEPLOYMENT).await?, &name).is_none() {
+            return Ok(None);
+        }
+        if let Some(at) =
+            (1..wanted.len()).find(|at| wanted[..*at].iter().any(|it| it.name == wanted[*at].name))
+        {
+            return Err(Error::other(format!(
+                "spec.drills[{at}].name: another drill has it; use another one"
+            )));
+        }
+        let client = &self.link.client;
+        let all = client.list_windows(Freshness::Linearizable).await?.windows;
+        let (new, old) = changes(self.owner.name(), wanted, &all);
+        for id in old {
+            client.remove_window(id, "spec.drills has it no more").await?;
+        }
+        for spec in new {
+            client.add_window(spec).await?;
+        }
+        if wanted.is_empty() {
+            certificates::remove(self.kube, &self.link.coordinator, &format!("{name}-tls")).await?;
+            return self.remove(&[api::DEPLOYMENT], &name).await.map(|()| None);
+        }
+        let pods = self.objects.pods.iter().filter(|it| label(it, COMPONENT) == PROBE);
+        Ok(pods
+            .filter_map(trouble)
+            .next()
+            .map(|why| Next::Stall("ProbeFails", format!("spec.drills: {why}"))))
+    }
+}
