@@ -220,7 +220,8 @@ fn rest(rows: &Rows, spec: &ServiceSpec, role: &ServiceRole, is_primary: bool) -
     // The lease must outlast each pause of the host that the policy wants to sit out.
     let has_room = 2 * policy.detection.silent_host_ms <= policy.ttl_ms;
     Some(match (fits && is_near && rows.site.is_none(), is_primary) {
-        (true, false) => STANDBY_REST,
+        // K8: the wait after a witness's last flush begins with the report of its position.
+        (true, false) if !policy.holds_by_witnesses() => STANDBY_REST,
         (true, true) if certifies && has_room => PRIMARY_REST,
         _ => BEAT,
     })
