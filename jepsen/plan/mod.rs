@@ -39,6 +39,9 @@ pub struct Plan {
     pub mode: Mode,
     /// The lease of the primary.
     pub ttl_ms: u64,
+    /// In lease mode: the primary goes on without the nodes (K7). Quorum mode always does.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub hold: bool,
     pub holders: Holders,
     /// All machines begin with the previous release.
     pub previous: bool,
@@ -119,6 +122,7 @@ impl Default for Plan {
             layout: Layout::Zones,
             mode: Mode::Quorum,
             ttl_ms: 3_000,
+            hold: false,
             holders: Holders::default(),
             previous: false,
             spares_previous: false,

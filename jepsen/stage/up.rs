@@ -102,8 +102,8 @@ impl Stage {
         stage.change_lab(|lab| Ok(runtime.block_on(databases::begin(lab, &ground, &|_| {}))?))?;
         // The lab does not sync the files that it installs.
         stage.disks.lock().values().for_each(|mount| mount.disk().settle());
-        if plan.layout == Layout::Regions {
-            runtime.block_on(stage.keep_primaries_at_home())?;
+        if plan.layout == Layout::Regions || plan.hold {
+            runtime.block_on(stage.declare_policy())?;
         }
         Ok(stage)
     }
@@ -218,13 +218,18 @@ impl Stage {
         Ok(())
     }
 
-    async fn keep_primaries_at_home(&self) -> Result {
+    async fn declare_policy(&self) -> Result {
         let client = self.client(&self.lab().endpoints(), READY)?;
         let name = ServiceName::parse(&self.databases().service)?;
         let shown = client.get_service(&name, Freshness::Linearizable).await?;
         let spec = shown.service.and_then(|service| service.spec).doing("read the service")?;
         let mut spec = spec_in(spec).map_err(|error| Error(format!("{error:?}")))?;
-        spec.policy.placement.primary_regions = vec![HOME.to_owned()];
+        if self.plan.layout == Layout::Regions {
+            spec.policy.placement.primary_regions = vec![HOME.to_owned()];
+        }
+        if self.plan.hold {
+            spec.policy.on_coordinator_loss = regent_core::spec::CoordinatorLoss::Hold;
+        }
         Ok(client.apply_service(&spec, Expect::Any, false).await.map(drop)?)
     }
 
