@@ -84,9 +84,15 @@ pub fn page(page: &Page, now: &Published, known: Option<&Known>) -> Value {
     let leader = roster.members.iter().find(|one| one.leads).map_or("", |one| &one.name);
     let leader_end = known.and_then(|it| it.report(leader)?.position).map_or(0, |at| at.end);
     let members = roster.members.iter().map(|one| {
-        let mut shown = member(one, page, now);
-        if let Some(known) = known {
-            add_report(&mut shown, one, known.report(&one.name), leader_end);
+        let report = known.map(|it| it.report(&one.name));
+        // This agent probes a new primary only some time after its promotion.
+        let answers = one.answers
+            || report
+                .flatten()
+                .is_some_and(|it| it.serving.is_some_and(|epoch| epoch.revision > 0));
+        let mut shown = member(&Member { answers, ..one.clone() }, page, now);
+        if let Some(report) = report {
+            add_report(&mut shown, one, report, leader_end);
         }
         shown
     });
@@ -228,6 +234,24 @@ mod tests {
             "lag": 800, "lsn": "0/64", "pending_restart": true,
         });
         assert_eq!(shown["members"][1], wanted);
+    }
+
+    #[test]
+    fn a_primary_that_serves_is_the_leader_before_this_agent_has_probed_it() {
+        let (shared, mut known) = (shared(primary()), Known::default());
+        let mut own = shared.lock();
+        (own.roster.me, own.roster.members[0].answers) = ("pg2".into(), false);
+        for (revision, role) in [(0, "unknown"), (7, "leader")] {
+            let serving = Some(v1::Epoch { revision, ..Default::default() });
+            let mut view = view("pg1", Run::Primary, 900, 0);
+            view.fact
+                .iter_mut()
+                .flat_map(|it| &mut it.observation)
+                .for_each(|it| it.serving = serving);
+            known.explained.instances = vec![view];
+            let shown = page(&own, &own.at(regent_fencer::clock::now()), Some(&known));
+            assert_eq!(shown["members"][0]["role"], role);
+        }
     }
 
     #[test]
