@@ -1,12 +1,12 @@
 //! The list of hosts of a new cluster, read and checked.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::path::PathBuf;
-use std::str::FromStr;
 
 use regent_core::id::ServiceName;
 
+pub use super::host::Host;
+use super::patroni::Files;
 use crate::error::{CliError, Outcome};
 
 /// Options of `deploy`.
@@ -42,39 +42,35 @@ pub struct Args {
     /// PostgreSQL's data directory on the hosts [default: /var/lib/postgresql/SERVICE]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
-    /// PostgreSQL's port
-    #[arg(long, default_value_t = 5432, value_parser = clap::value_parser!(u16).range(1..))]
-    port: u16,
+    /// PostgreSQL's port [default: 5432]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
+    port: Option<u16>,
+    /// Carry the settings of a Patroni cluster over: repeat it for each host's patroni.yml, and for the
+    /// output of `patronictl show-config`. They also give the defaults of --service, --data-dir and --port
+    #[arg(long, value_name = "FILE")]
+    patroni: Vec<PathBuf>,
     /// Your name, for the certificate of the first admin
     #[arg(long, value_name = "NAME", default_value = "admin")]
     admin: String,
 }
 
-/// One machine.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Host {
-    /// Also the name of its folder and of its instance, and a name in its certificates.
-    pub name: String,
-    pub ip: IpAddr,
-    pub region: String,
-    pub zone: String,
-}
-
-impl FromStr for Host {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let (name, rest) = text.split_once('=').ok_or("write NAME=IP, as in db1=10.0.0.1")?;
-        let (ip, place) = rest.split_once('@').unwrap_or((rest, ""));
-        let (region, zone) = place.split_once('/').unwrap_or(("", place));
-        let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || ".-".contains(c));
-        if !is_plain || !name.starts_with(|c: char| c.is_ascii_alphanumeric()) {
-            return Err(format!("{name:?} is no host name: use letters, digits, '.' and '-'"));
+impl Args {
+    /// An option that is given counts before Patroni's files.
+    fn complete(&mut self, files: &Files) -> Outcome {
+        if self.service.is_none() {
+            let scope = files.common("scope")?.map(str::parse::<ServiceName>).transpose();
+            let unfit = |error| {
+                CliError::usage(format!("Patroni's scope is no name of a service: {error}"))
+            };
+            self.service = scope.map_err(|error| unfit(error).hint("add --service"))?;
         }
-        let ip = ip.parse().ok().filter(|ip: &IpAddr| !ip.is_unspecified());
-        let ip =
-            ip.ok_or("write the IP address at which the other hosts reach it, without a port")?;
-        Ok(Self { name: name.to_owned(), ip, region: region.to_owned(), zone: zone.to_owned() })
+        if self.data_dir.is_none() {
+            self.data_dir = files.common("postgresql.data_dir")?.map(str::to_owned);
+        }
+        if self.port.is_none() {
+            self.port = files.port()?;
+        }
+        Ok(())
     }
 }
 
@@ -94,11 +90,14 @@ pub struct Layout {
     /// In the order of their ids.
     pub nodes: Vec<Host>,
     pub service: Option<Service>,
+    pub patroni: Option<Files>,
 }
 
 impl Layout {
     /// Reports all mistakes at once.
-    pub fn of(args: Args, trust_domain: Option<String>) -> Outcome<Self> {
+    pub fn of(mut args: Args, trust_domain: Option<String>) -> Outcome<Self> {
+        let patroni = (!args.patroni.is_empty()).then(|| Files::read(&args.patroni)).transpose()?;
+        patroni.iter().try_for_each(|files| args.complete(files))?;
         let mut problems = Vec::new();
         let (mut names, mut ips) = (BTreeSet::new(), BTreeSet::new());
         for host in args.hosts.iter().chain(&args.node).chain(&args.database) {
@@ -135,10 +134,15 @@ impl Layout {
         }
         let service = args.service.map(|name| {
             let usual = || format!("/var/lib/postgresql/{}", name.as_str().replace('/', "+"));
-            Service { data_dir: args.data_dir.unwrap_or_else(usual), name, hosts, port: args.port }
+            Service {
+                data_dir: args.data_dir.unwrap_or_else(usual),
+                name,
+                hosts,
+                port: args.port.unwrap_or(5432),
+            }
         });
         let trust_domain = trust_domain.unwrap_or_default();
-        Ok(Self { cluster, trust_domain, admin: args.admin, nodes, service })
+        Ok(Self { cluster, trust_domain, admin: args.admin, nodes, service, patroni })
     }
 
     /// Each host once.

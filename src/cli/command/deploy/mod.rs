@@ -4,7 +4,9 @@
 //! give the id of a node to another host.
 
 mod files;
+mod host;
 mod hosts;
+mod patroni;
 
 use std::fs;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
@@ -16,6 +18,7 @@ use serde_json::json;
 
 pub use self::hosts::Args;
 use self::hosts::{Host, Layout};
+use self::patroni::Import;
 use super::pki::refused;
 use crate::context::Context;
 use crate::error::{CliError, Context as _, Outcome};
@@ -28,12 +31,12 @@ const AGENT_UNIT: &str = include_str!("../../../../deploy/systemd/regent-agent.s
 pub fn run(context: &Context, args: Args) -> Outcome {
     let dir = args.dir.clone();
     let layout = Layout::of(args, context.globals.trust_domain.clone())?;
-    make(&layout, &dir)?;
+    let import = make(&layout, &dir)?;
     let folders: Vec<_> = layout.hosts().map(|host| dir.join("hosts").join(&host.name)).collect();
     let declaration = layout.service.as_ref().map(|_| dir.join("service.toml"));
     let client = dir.join("client.toml");
     let text = || {
-        let mut text = String::new();
+        let mut text = import.as_ref().map(|it| it.report() + "\n").unwrap_or_default();
         for folder in &folders {
             text +=
                 &format!("{}: copy it to its host, and run `install` in it\n", folder.display());
@@ -44,13 +47,14 @@ pub fn run(context: &Context, args: Args) -> Outcome {
         }
         text + &format!("{}: the authority; it stays here", dir.join("pki").display())
     };
-    context
-        .out
-        .value(|| json!({ "hosts": folders, "client": client, "service": declaration }), text);
+    let notes = import.as_ref().map(|it| &it.notes);
+    let value =
+        || json!({ "hosts": folders, "client": client, "service": declaration, "patroni": notes });
+    context.out.value(value, text);
     Ok(())
 }
 
-fn make(layout: &Layout, dir: &Path) -> Outcome {
+fn make(layout: &Layout, dir: &Path) -> Outcome<Option<Import>> {
     fs::DirBuilder::new().mode(0o700).create(dir).map_err(|error| {
         let failed = CliError::usage(format!("cannot make {}", dir.display()));
         match error.kind() {
@@ -66,7 +70,22 @@ fn make(layout: &Layout, dir: &Path) -> Outcome {
     })
 }
 
-fn fill(layout: &Layout, dir: &Path) -> Outcome {
+/// Writes the declaration, with the settings of Patroni if its files are given.
+fn declare(layout: &Layout, dir: &Path) -> Outcome<Option<Import>> {
+    let Some(service) = &layout.service else { return Ok(None) };
+    let usual = files::declaration(layout, service);
+    let spec = crate::declare::parse("the list of hosts", &usual)?.spec;
+    let import =
+        layout.patroni.as_ref().map(|it| it.import(&service.hosts, &usual, &spec)).transpose()?;
+    if let Some(import) = &import {
+        crate::declare::parse("the configuration of Patroni", &import.declaration)?;
+    }
+    write(&dir.join("service.toml"), import.as_ref().map_or(&usual, |it| &it.declaration))?;
+    Ok(import)
+}
+
+fn fill(layout: &Layout, dir: &Path) -> Outcome<Option<Import>> {
+    let import = declare(layout, dir)?;
     let authority = dir.join("pki");
     pki::init(&authority, &layout.trust_domain, pki::CA_DAYS, false)
         .map_err(|error| refused("cannot make the authority", error))?;
@@ -97,19 +116,16 @@ fn fill(layout: &Layout, dir: &Path) -> Outcome {
         }
         if let Some(service) = layout.service.as_ref().filter(|it| it.hosts.contains(host)) {
             let pair = issue(Role::Agent, format!("{}/{}", service.name, host.name), Some(host))?;
-            process("agent", pair, files::agent(layout, service, host))?;
+            let usual = files::agent(layout, service, host);
+            let imported = import.as_ref().map(|it| it.agent(host, &usual)).transpose()?;
+            process("agent", pair, imported.unwrap_or(usual))?;
             write(&folder.join("regent-agent.service"), AGENT_UNIT)?;
         }
         let script = folder.join("install");
         write(&script, INSTALL)?;
         fs::set_permissions(script, fs::Permissions::from_mode(0o755)).or_internal(failed)?;
     }
-    if let Some(service) = &layout.service {
-        let declaration = files::declaration(layout, service);
-        crate::declare::parse("the list of hosts", &declaration)?;
-        write(&dir.join("service.toml"), &declaration)?;
-    }
-    Ok(())
+    Ok(import)
 }
 
 fn write(path: &Path, text: &str) -> Outcome {

@@ -18,12 +18,13 @@ impl Scratch {
         Self(std::env::temp_dir().join(format!("regent-deploy-{}-{name}", std::process::id())))
     }
 
-    fn deploy(&self, words: &str) -> Outcome {
+    fn deploy(&self, words: &str) -> Outcome<Vec<patroni::Note>> {
         let line = format!("regent deploy --dir {} {words}", self.0.display());
         let cli = Cli::try_parse_from(line.split(' '))
             .map_err(|error| CliError::usage(error.to_string()))?;
         let Command::Deploy(args) = cli.command else { panic!("another verb") };
-        make(&Layout::of(args, Some("example.org".to_owned()))?, &self.0)
+        let import = make(&Layout::of(args, Some("example.org".to_owned()))?, &self.0)?;
+        Ok(import.into_iter().flat_map(|it| it.notes).collect())
     }
 
     fn names(&self, host: &str) -> String {
@@ -96,4 +97,125 @@ fn a_second_run_leaves_the_authority_alone() {
     let before = key();
     assert!(dir.deploy(nodes).expect_err("it exists").to_string().contains("members add"));
     assert_eq!(key(), before);
+}
+
+const OF_A_HOST: &str = "\u{feff}scope: shop\r
+name: node-1\r
+restapi: { listen: '0.0.0.0:8009', authentication: { password: hunter2 } }\r
+etcd3: { hosts: [a, b] }\r
+bootstrap: { dcs: { synchronous_mode: true, postgresql: { parameters: { work_mem: 1MB } } } }\r
+usual: &usual\r
+  data_dir: /srv/pg\r
+  bin_dir: /old\r
+postgresql:\r
+  <<: *usual\r
+  bin_dir: /usr/pgsql-16/bin\r
+  listen: 10.0.0.1:5433\r
+  connect_address: 10.0.0.1:5433\r
+  callbacks: { on_start: /bin/true }\r
+  parameters: { max_connections: 10, unix_socket_permissions: 0777 }\r
+tags: { nofailover: yes, failover_priority: 2, noloadbalance: True, nosync: ~, rack: 7 }\r
+";
+const DYNAMIC: &str = "---
+maximum_lag_on_failover: 1048576
+failsafe_mode: on
+postgresql:
+  pg_hba:
+  - hostssl all app 10.1.0.0/16 scram-sha-256 # the shop
+  parameters:
+    work_mem: 2MB
+    work_mem: 4MB
+    Max_Connections: 300
+    auto_explain.log_analyze: off
+    hot_standby: 'on'
+    wal_level: logical
+    recovery_target_time: noon
+";
+
+/// Deploys three hosts from these files.
+fn import(name: &str, files: &[&str]) -> (Scratch, Outcome<Vec<patroni::Note>>) {
+    let (given, dir) = (Scratch::new(&format!("{name}-files")), Scratch::new(name));
+    fs::create_dir(&given.0).expect("a directory");
+    let mut words = "a=10.0.0.1 b=10.0.0.2 c=10.0.0.3".to_owned();
+    for (at, text) in files.iter().enumerate() {
+        let file = given.0.join(format!("{at}.yml"));
+        fs::write(&file, text).expect("a file");
+        words += &format!(" --patroni {}", file.display());
+    }
+    let notes = dir.deploy(&words);
+    (dir, notes)
+}
+
+fn declared(dir: &Scratch) -> crate::declare::Declaration {
+    let text = fs::read_to_string(dir.0.join("service.toml")).expect("it is there");
+    crate::declare::parse("service.toml", &text).expect("it is a service")
+}
+
+#[test]
+fn the_settings_that_patroni_has_in_force_come_along_and_each_key_has_a_fate() {
+    use patroni::Fate::*;
+    let other = "scope: shop\nname: b\npostgresql: { parameters: { work_mem: 9MB } }";
+    let (dir, notes) = import("patroni", &[OF_A_HOST, DYNAMIC, other]);
+    let (notes, crate::declare::Declaration { spec, settings, .. }) =
+        (notes.expect("it is written"), declared(&dir));
+    assert!(spec.policy.holds_by_witnesses() && spec.policy.loss_bound.max_bytes == 1 << 20);
+    let [a, b] = [0, 1].map(|at| &spec.instances[at]);
+    assert_eq!(
+        (spec.name.as_str(), &*b.address, a.priority, b.priority),
+        ("shop", "10.0.0.2:5433", 0, 100)
+    );
+    assert_eq!(Vec::from_iter(&spec.policy.read_weights.0), [(&a.name, &0)]);
+    let [of_a, of_b] = [a, b].map(|it| settings.parameters_of(&it.name));
+    let names =
+        ["work_mem", "max_connections", "auto_explain.log_analyze", "unix_socket_permissions"];
+    assert_eq!(names.map(|name| &*of_a[name]), ["4MB", "300", "off", "0777"]);
+    assert_eq!((&*of_b["work_mem"], of_b.len()), ("9MB", 3));
+    for (host, tags) in [("a", 1), ("c", 0)] {
+        let AgentConfig { http, postgres, .. } =
+            AgentConfig::read(&dir.0.join(format!("hosts/{host}/agent.toml")))
+                .expect("an agent reads it");
+        assert_eq!((&*http.address, http.tags.len()), ("0.0.0.0:8009", tags));
+        assert_eq!(
+            (postgres.data_dir, postgres.bin_dir),
+            ("/srv/pg".into(), Some("/usr/pgsql-16/bin".into()))
+        );
+        assert_eq!(postgres.client_hba, ["hostssl all app 10.1.0.0/16 scram-sha-256"]);
+    }
+    for (fate, key) in [
+        (Carried, "postgresql.parameters.wal_level"),
+        (Needless, "postgresql.parameters.hot_standby"),
+        (Needless, "bootstrap.dcs.synchronous_mode"),
+        (Unsupported, "postgresql.callbacks.on_start"),
+        (Unsupported, "postgresql.parameters.recovery_target_time"),
+        (Warning, "maximum_lag_on_failover"),
+        (Warning, "tags"),
+    ] {
+        assert!(notes.iter().any(|it| it.fate == fate && it.key == key), "{key}: {notes:#?}");
+    }
+    assert!(!format!("{notes:?}").contains("hunter2"));
+}
+
+#[test]
+fn without_the_dynamic_configuration_the_first_one_counts_with_a_warning() {
+    let (dir, notes) = import("bootstrap", &[OF_A_HOST]);
+    assert!(notes.expect("it is written").iter().any(|it| it.text.contains("show-config")));
+    let policy = declared(&dir).spec.policy;
+    assert_eq!((policy.mode.word(), policy.on_too_few_sync.word()), ("quorum", "degrade"));
+}
+
+#[test]
+fn a_file_that_cannot_be_imported_is_named_and_nothing_is_left() {
+    for (files, said) in [
+        (&["scope: a\nname: [b\nttl: 3"][..], "0.yml: line 3"),
+        (&["scope: {{ cluster }}"], "render a template"),
+        (&["# nothing"], "it is empty"),
+        (&["scope: x\nname: z"], "no host has its name"),
+        (&[OF_A_HOST, "scope: other\nname: b"], "scope differs"),
+        (&[OF_A_HOST, DYNAMIC, DYNAMIC], "a second file"),
+        (&[OF_A_HOST, "synchronous_mode: maybe"], "synchronous_mode: use true or false"),
+    ] {
+        let (dir, notes) = import("wrong", files);
+        let error = notes.expect_err(said).to_string();
+        assert!(error.contains(said) && !dir.0.exists(), "{said}: {error}");
+    }
 }

@@ -1,0 +1,32 @@
+//! One host of the list.
+
+use std::net::IpAddr;
+use std::str::FromStr;
+
+/// One machine.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Host {
+    /// Also the name of its folder and of its instance, and a name in its certificates.
+    pub name: String,
+    pub ip: IpAddr,
+    pub region: String,
+    pub zone: String,
+}
+
+impl FromStr for Host {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (name, rest) = text.split_once('=').ok_or("write NAME=IP, as in db1=10.0.0.1")?;
+        let (ip, place) = rest.split_once('@').unwrap_or((rest, ""));
+        let (region, zone) = place.split_once('/').unwrap_or(("", place));
+        let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || ".-".contains(c));
+        if !is_plain || !name.starts_with(|c: char| c.is_ascii_alphanumeric()) {
+            return Err(format!("{name:?} is no host name: use letters, digits, '.' and '-'"));
+        }
+        let ip = ip.parse().ok().filter(|ip: &IpAddr| !ip.is_unspecified());
+        let ip =
+            ip.ok_or("write the IP address at which the other hosts reach it, without a port")?;
+        Ok(Self { name: name.to_owned(), ip, region: region.to_owned(), zone: zone.to_owned() })
+    }
+}

@@ -1,0 +1,105 @@
+//! Patroni's files as keys with dots. It reads them as Patroni does: with anchors and merge keys, and the
+//! last of two equal keys counts. Each scalar stays a text, because `on` and `0777` mean something to
+//! PostgreSQL.
+
+use std::collections::BTreeMap;
+
+use saphyr_parser::{Event, Parser, ScalarStyle};
+use serde_json::{Map, Value};
+
+/// Values by their paths. A list is one value, and a key without a value is absent.
+pub type Keys = BTreeMap<String, Value>;
+
+/// Aliases of aliases could fill the memory, and nested lists the stack.
+const MAX_ALIASED_BYTES: usize = 1 << 20;
+const MAX_DEPTH: usize = 32;
+
+pub fn read(text: &str) -> Result<Keys, String> {
+    let (mut anchors, mut aliased_bytes, mut keys) =
+        (BTreeMap::<usize, Value>::new(), 0, Keys::new());
+    // The open lists and tables, each with its anchor. The first one has the documents.
+    let mut open = vec![(0, Vec::new())];
+    for event in Parser::new_from_str(text) {
+        let (event, span) =
+            event.map_err(|it| format!("line {}: {}", it.marker().line(), it.info()))?;
+        let wrong = |why: &str| format!("line {}: {why}", span.start.line());
+        let (anchor, value) = match event {
+            Event::MappingStart(anchor, _) | Event::SequenceStart(anchor, _) => {
+                open.push((anchor, Vec::new()));
+                if open.len() > MAX_DEPTH {
+                    return Err(wrong("the values are nested too deeply"));
+                }
+                continue;
+            }
+            Event::Scalar(text, ScalarStyle::Plain, anchor, _) if is_null(&text) => {
+                (anchor, Value::Null)
+            }
+            Event::Scalar(text, _, anchor, _) => (anchor, text.into()),
+            Event::Alias(anchor) => {
+                let value = anchors.get(&anchor).cloned().unwrap_or_default();
+                aliased_bytes += value.to_string().len();
+                if aliased_bytes > MAX_ALIASED_BYTES {
+                    return Err(wrong("the aliases repeat too much"));
+                }
+                (0, value)
+            }
+            Event::SequenceEnd => {
+                open.pop().map(|(at, items)| (at, items.into())).unwrap_or_default()
+            }
+            Event::MappingEnd => {
+                let (anchor, items) = open.pop().unwrap_or_default();
+                let unfilled = "a key is no text; render a template before you import it";
+                (anchor, table(&items).ok_or_else(|| wrong(unfilled))?.into())
+            }
+            _ => continue,
+        };
+        if anchor > 0 {
+            anchors.insert(anchor, value.clone());
+        }
+        open.last_mut().into_iter().for_each(|(_, items)| items.push(value.clone()));
+    }
+    let documents = open.into_iter().flat_map(|(_, all)| all).filter(|it| !it.is_null());
+    match &Vec::from_iter(documents)[..] {
+        [document @ Value::Object(_)] => flatten("", document, &mut keys),
+        [] => return Err("it is empty".to_owned()),
+        [_] => return Err("it has no keys".to_owned()),
+        _ => return Err("it has several documents".to_owned()),
+    }
+    Ok(keys)
+}
+
+fn is_null(text: &str) -> bool {
+    ["", "~", "null", "Null", "NULL"].contains(&text)
+}
+
+/// From keys and values in turn.
+fn table(items: &[Value]) -> Option<Map<String, Value>> {
+    let (mut merged, mut own) = (Map::new(), Map::new());
+    for pair in items.chunks_exact(2) {
+        match (pair[0].as_str()?, &pair[1]) {
+            ("<<", Value::Array(all)) => {
+                merged.extend(all.iter().rev().filter_map(Value::as_object).flat_map(Map::clone));
+            }
+            ("<<", Value::Object(one)) => merged.extend(one.clone()),
+            (key, value) => drop(own.insert(key.to_owned(), value.clone())),
+        }
+    }
+    merged.extend(own);
+    Some(merged)
+}
+
+fn flatten(path: &str, value: &Value, keys: &mut Keys) {
+    match value {
+        Value::Null => {}
+        Value::Object(table) => {
+            for (key, inner) in table {
+                flatten(
+                    &format!("{path}{}{key}", if path.is_empty() { "" } else { "." }),
+                    inner,
+                    keys,
+                );
+            }
+        }
+        other => drop(keys.insert(path.to_owned(), other.clone())),
+    }
+}
