@@ -48,6 +48,30 @@ test("a drill appears with its outcome, and leads to its operation", async () =>
   await allStream();
 });
 
+test("a declared drill shows its schedule, and its lost region asks with the proofs", async () => {
+  const { user, password, dbname } = await regent(["lab", "status", "--dir", dir]);
+  const [from, to] = [23, 2].map((hours) => `${String((new Date().getUTCHours() + hours) % 24).padStart(2, "0")}:00`);
+  const days = JSON.stringify(["mon", "tue", "wed", "thu", "fri", "sat", "sun"]);
+  writeFileSync(`${dir}/region.toml`, `name = "region"
+service = "orders"
+window = { days = ${days}, from = "${from}", to = "${to}", zone = "UTC" }
+steps = [{ do = "lose_region", unprotected = true }]
+targets.rto_ms = 60000
+guards.lag_ms = 15000`);
+  await regent([...LAB, "drill", "add", `${dir}/region.toml`, "--reason", "daily"]);
+  await go(page, "recovery/orders", "due now");
+  const probe = start([...LAB, "drill", "probe", "orders", "--dsn", `user=${user} password=${password} dbname=${dbname}`]);
+  await go(page, "approvals", "it resigned");
+  await inspect(page, "drill-request");
+  const [{ approval }] = (await regent([...LAB, "approvals", "list"])).operations;
+  await regent([...LAB, "approve", "orders", String(approval.id), "--reason", "drill"]);
+  await go(page, "recovery/orders", "Declared drills");
+  await page.getByText(/^passed$/).nth(1).waitFor({ timeout: 90_000 });
+  await inspect(page, "schedule");
+  await stop(probe);
+  await allStream();
+});
+
 test("another origin, a missing token, an empty reason and an altered plan change nothing", async () => {
   const operations = async () => (await regent([...LAB, "operations", "list"])).operations.length;
   const [count, plan] = [await operations(), await planFor("pg2")];

@@ -243,7 +243,7 @@ pub fn plain_answers(asked: &v1::Approval) -> Option<[&'static str; 3]> {
         Some("ask_proven") if is_of_drill => [
             "the drill promotes the candidate, and loses no commit",
             "the drill stops, and the old primary starts again",
-            "the drill does the same when its time for an answer is over",
+            "the drill stops when its time for an answer is over",
         ],
         Some("ask_proven") => [
             "the candidate is promoted at once",

@@ -17,7 +17,7 @@ use super::Invalid;
 use super::common::{instance_name, service_name};
 use super::operation::approval_out;
 use super::reason::sentences;
-use super::windows::{destination_in, destination_out, span_out, weekly_in, weekly_out};
+use super::when::{destination_in, destination_out, span_out, weekly_in, weekly_out};
 use crate::pb::v1;
 
 /// What a step can do.

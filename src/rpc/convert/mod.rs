@@ -33,6 +33,7 @@ pub mod topology;
 pub mod upkeep;
 pub mod verify;
 pub mod warnings;
+mod when;
 pub mod windows;
 pub mod words;
 

@@ -1,8 +1,6 @@
-//! Windows, for the wire. A time zone is looked up here, once, and goes into the log as a table of offsets.
+//! Windows, for the wire.
 
-use jiff::Timestamp;
-use regent_core::calendar::{DAY_MS, DAYS, MAX_OFFSETS, Span, TimeZone, Weekly, When, clock};
-use regent_core::drill::Destination;
+use regent_core::calendar::{Span, When};
 use regent_core::id::{InstanceName, Revision, ServiceName};
 use regent_core::state::drills::schedule::DrillSchedule;
 use regent_core::state::moves::Area;
@@ -10,112 +8,16 @@ use regent_core::state::windows::{SWITCHOVER_WITHIN_MS, Selector, Window, Window
 use regent_core::time::WallMs;
 
 use super::Invalid;
-use super::common::{instance_name, service_name, text};
+use super::common::service_name;
 use super::drills::{plan_in, plan_out};
+use super::when::{destination_in, destination_out, span_out, weekly_out};
+pub use super::when::{time_zone, weekly_in};
 use crate::pb::v1;
 
 /// The longest time between two runs of a drill.
 const MAX_EVERY_DAYS: u32 = 366;
 /// The clocks of a caller and of a node may differ by this much before a time counts as past.
 const CLOCKS_DIFFER_MS: u64 = 60_000;
-
-/// A zone by its name; an empty one is UTC.
-///
-/// # Errors
-/// There is no such zone.
-pub fn time_zone(name: &str) -> Result<jiff::tz::TimeZone, Invalid> {
-    jiff::tz::TimeZone::get(if name.is_empty() { "UTC" } else { name }).map_err(|_| {
-        Invalid::new(
-            "zone",
-            format!("there is no time zone {name:?}"),
-            "name one such as Europe/Berlin",
-        )
-    })
-}
-
-fn offsets(name: &str, now: WallMs) -> Result<TimeZone, Invalid> {
-    let zone = time_zone(name)?;
-    let since = Timestamp::from_millisecond(now.0.saturating_sub(4 * DAY_MS).cast_signed())
-        .unwrap_or_default();
-    let changes = zone.following(since).map(|it| (it.timestamp(), it.offset()));
-    let all = [(since, zone.to_offset(since))].into_iter().chain(changes).take(MAX_OFFSETS);
-    let offsets = all
-        .map(|(at, offset)| (WallMs(at.as_millisecond().unsigned_abs()), offset.seconds()))
-        .collect();
-    Ok(TimeZone { name: zone.iana_name().unwrap_or("UTC").to_owned(), offsets })
-}
-
-fn minute(field: &str, given: &str) -> Result<u32, Invalid> {
-    let parts = given
-        .split_once(':')
-        .and_then(|(hour, minute)| Some((hour.parse().ok()?, minute.parse().ok()?)));
-    match parts {
-        Some((hour @ 0..24, minute @ 0..60) | (hour @ 24, minute @ 0)) => Ok(hour * 60 + minute),
-        _ => Err(Invalid::new(
-            field,
-            format!("{given:?} is no time of day"),
-            "write one such as 03:00",
-        )),
-    }
-}
-
-/// Hours of each week.
-///
-/// # Errors
-/// [`Invalid`].
-pub fn weekly_in(weekly: &v1::Weekly, now: WallMs) -> Result<When, Invalid> {
-    let mut days = 0;
-    for name in &weekly.days {
-        let wrong = || {
-            Invalid::new(
-                "days",
-                format!("there is no day {name:?}"),
-                format!("use {}", DAYS.join(", ")),
-            )
-        };
-        days |=
-            1 << DAYS.iter().position(|day| day.eq_ignore_ascii_case(name)).ok_or_else(wrong)?;
-    }
-    let (from_minute, to_minute) = (minute("from", &weekly.from)?, minute("to", &weekly.to)?);
-    Ok(When::Weekly(Weekly {
-        days,
-        from_minute,
-        to_minute,
-        zone: offsets(&weekly.time_zone, now)?,
-    }))
-}
-
-pub(super) fn weekly_out(when: &When) -> Option<v1::Weekly> {
-    let When::Weekly(it) = when else { return None };
-    let days = it.day_names().into_iter().map(str::to_owned).collect();
-    Some(v1::Weekly {
-        days,
-        from: clock(it.from_minute),
-        to: clock(it.to_minute),
-        time_zone: it.zone.name.clone(),
-    })
-}
-
-pub(super) fn span_out(span: Span) -> v1::TimeSpan {
-    v1::TimeSpan { from_ms: span.from.0, until_ms: span.until.0 }
-}
-
-pub(super) fn destination_in(to: &str, region: &str) -> Result<Destination, Invalid> {
-    match (to, region) {
-        ("", "") => Ok(Destination::Near),
-        (to, "") => instance_name("to", to).map(Destination::Instance),
-        ("", region) => text("to_region", region).map(Destination::Region),
-        _ => Err(Invalid::new("to", "a region is named too", "name one of the two")),
-    }
-}
-
-pub(super) fn destination_out(to: &Destination) -> (String, String) {
-    match to {
-        Destination::Near => Default::default(),
-        Destination::Instance(name) => (name.to_string(), String::new()),
-        Destination::Region(region) => (String::new(), region.clone()),
-    }
-}
 
 /// A window that is asked for. `primary_of` names the present primary of a service.
 ///
@@ -255,7 +157,8 @@ pub fn window_out(id: Revision, row: &Window, now: WallMs) -> v1::Window {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use jiff::ToSpan as _;
+    use jiff::{Timestamp, ToSpan as _};
+    use regent_core::calendar::DAY_MS;
 
     use super::*;
 

@@ -61,7 +61,7 @@ function OneRequest({ service, id, identity, choose }) {
       html`<h2 class="subject">${subject(operation)}${health && writes(health)}</h2>`,
       operation.from && figures([
         ["Loss at most", bound(asked.loss), "of acknowledged commits", asked.loss.ms !== 0 && "critical"],
-        ["Likely loss", span(asked.likely_ms), `if ${operation.from} stopped when last heard`],
+        ["Likely loss", span(asked.likely_ms && Math.min(asked.likely_ms, asked.loss.ms ?? Infinity)), `if ${operation.from} stopped when last heard`],
         ["Approvals", `${asked.votes.length} of ${asked.rules.needed}`, `for request ${id}`],
       ]),
       html`<div class="halves">${card("What happened", happened(request))}${card("Your answer", [own, answers, footer])}</div>`,
