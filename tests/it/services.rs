@@ -136,8 +136,8 @@ async fn a_policy_that_cannot_be_kept_is_refused_with_the_example_that_shows_it(
             "widen it",
         ),
         (
-            with("mode = \"quorum\"", "mode = \"lease\"\non_coordinator_loss = \"hold\""),
-            "policy.on_coordinator_loss",
+            with("mode = \"quorum\"", "mode = \"lease\"\nsync_standbys = 1"),
+            "policy.sync_standbys",
             "mode = \"quorum\"",
         ),
         // A duration where milliseconds are wanted; a negative one.
