@@ -1,5 +1,6 @@
 """Day 2: changes of the resources, under writes."""
 
+import json
 import time
 
 import kube
@@ -170,3 +171,28 @@ def backups() -> None:
     kube.regent(f"database restore orders --to {moment} --yes --reason test")
     ORDERS.settle()
     same(ORDERS.everywhere("SELECT count(*) FROM precious"), {1000}, "rows after the restore")
+
+
+@scenario()
+def declared_drill() -> Figures:
+    """A drill of the field `drills` loses the primary's zone once. Without the field, schedule and probe go."""
+
+    def listed(key: str) -> list[kube.Object]:
+        found: list[kube.Object] = json.loads(kube.regent("drill list orders -o json"))[key]
+        return found
+
+    def ended() -> list[kube.Object]:
+        return [it for it in listed("drills") if it["name"] == name and it["outcome"]]
+
+    hour, home = time.gmtime().tm_hour, ORDERS.primary()
+    days = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"]
+    window = {"days": days, "from": f"{(hour - 1) % 24:02}:00", "to": f"{(hour + 2) % 24:02}:00"}
+    steps = [{"do": "lose_zone"}, {"do": "stay", "seconds": 5}]
+    name = f"zone-{int(time.time())}"
+    drill = {"name": name, "window": window, "steps": steps, "guards": {"lag_ms": 15_000}}
+    with writing(ORDERS) as writers, changed("postgreses", "orders", {"drills": [drill]}):
+        (run,) = wait("the drill", ended, every=3)
+        same((run["outcome"], ORDERS.primary()), ("passed", home), run["reason"])
+    wait("the end of the probe", lambda: "orders-probe" not in kube.select("deployments"))
+    same(listed("schedules"), [], "schedules")
+    return writers.figures()
