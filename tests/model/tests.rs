@@ -13,6 +13,7 @@ use crate::cutover::{self, Cutover};
 use crate::hold::{self, Hold};
 use crate::last_copy::{self, LastCopy};
 use crate::lease::{self, Lease};
+use crate::outside::{self, Outside};
 use crate::partitions::{self, Partitions};
 use crate::permits::{self, Permits};
 use crate::rest::{self, Outage, Rest};
@@ -146,6 +147,15 @@ fn only_own_streams_acknowledge_and_each_rule_of_their_names_is_needed() {
     assert!(holds(model, &model) > 100);
     for rule in streams::Rule::ALL {
         breaks(Streams { off: Some(rule) }, &rule, streams::HELD);
+    }
+}
+
+#[test]
+fn a_takeover_from_an_outside_primary_is_safe_and_each_of_its_rules_is_needed() {
+    let model = Outside::default();
+    assert!(holds(model, &model) > 1_000);
+    for (rule, property) in outside::Rule::ALL {
+        breaks(Outside { off: Some(rule) }, &rule, property);
     }
 }
 
