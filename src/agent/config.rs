@@ -135,6 +135,19 @@ pub struct Http {
     /// `/metrics` has the metrics `patroni_*` too.
     #[serde(default)]
     pub patroni_metrics: bool,
+    /// The port also speaks TLS.
+    #[serde(default)]
+    pub tls: Option<HttpTls>,
+}
+
+/// The certificate of the port for health checks.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct HttpTls {
+    /// Certificate chain.
+    pub cert: PathBuf,
+    /// Private key.
+    pub key: PathBuf,
 }
 
 impl Http {
@@ -383,6 +396,7 @@ impl AgentConfig {
         .chain(&mut config.postgres.wal_dir)
         .chain(&mut config.postgres.bin_dir)
         .chain(&mut config.postgres.other_bin_dirs)
+        .chain(config.http.tls.iter_mut().flat_map(|it| [&mut it.cert, &mut it.key]))
         .chain(
             config.postgres.tls.iter_mut().flat_map(|it| [&mut it.cert, &mut it.key, &mut it.ca]),
         ) {

@@ -1,5 +1,5 @@
-//! One port, two protocols. A connection that begins with a small letter speaks agent-check. The
-//! methods of HTTP are in capital letters.
+//! One port, three protocols. A connection that begins with a small letter speaks agent-check. The
+//! methods of HTTP are in capital letters, and a TLS handshake begins with no letter.
 //!
 //! All connections share one [`Room`], where the newest one always gets a seat. A load balancer
 //! that gets no answer takes the instance out of its routes, so silent connections must never be in
@@ -8,11 +8,13 @@
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use regent_engine::could_not_ask;
 use regent_rpc::room::{Room, Seat};
+use regent_rpc::tls::PublicTls;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::io::{AsyncWriteExt as _, BufReader, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
@@ -34,14 +36,21 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Longest line of an agent-check: a side, and the name of a partition.
 const MAX_LINE: u64 = 16 + regent_core::limits::MAX_NAME_BYTES as u64;
 
+/// The first byte of a TLS handshake.
+const HANDSHAKE: u8 = 0x16;
+
+/// A connection with or without TLS.
+pub trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Duplex for S {}
+
 /// The connections that speak HTTP.
 pub struct Accepted {
-    http: mpsc::Receiver<(Bounded, SocketAddr)>,
+    http: mpsc::Receiver<(Box<dyn Duplex>, SocketAddr)>,
     address: SocketAddr,
 }
 
 /// A connection with its seat among the others and its longest life.
-pub struct Bounded {
+struct Bounded {
     stream: TcpStream,
     ends: Pin<Box<Sleep>>,
     seat: Seat,
@@ -52,10 +61,14 @@ impl Accepted {
     ///
     /// # Errors
     /// The listener's.
-    pub fn new(listener: TcpListener, page: SharedPage) -> io::Result<Self> {
+    pub fn new(
+        listener: TcpListener,
+        page: SharedPage,
+        tls: Option<Arc<PublicTls>>,
+    ) -> io::Result<Self> {
         let address = listener.local_addr()?;
         let (tx, http) = mpsc::channel(16);
-        regent_tasks::spawn(accept_forever(listener, page, tx));
+        regent_tasks::spawn(accept_forever(listener, page, tls, tx));
         Ok(Self { http, address })
     }
 }
@@ -63,7 +76,8 @@ impl Accepted {
 async fn accept_forever(
     listener: TcpListener,
     page: SharedPage,
-    http: mpsc::Sender<(Bounded, SocketAddr)>,
+    tls: Option<Arc<PublicTls>>,
+    http: mpsc::Sender<(Box<dyn Duplex>, SocketAddr)>,
 ) {
     let room = Room::new(MAX_CONNECTIONS);
     let mut quiet_until = None;
@@ -88,7 +102,7 @@ async fn accept_forever(
         };
         spare = spare.or_else(|| std::fs::File::open("/dev/null").ok());
         let seat = room.enter(from.ip()).await;
-        let (page, http) = (page.clone(), http.clone());
+        let (page, http, tls) = (page.clone(), http.clone(), tls.clone());
         regent_tasks::spawn(async move {
             let mut first = [0];
             let peeked = tokio::select! {
@@ -101,8 +115,16 @@ async fn accept_forever(
                 return;
             }
             let ends = Box::pin(tokio::time::sleep(MAX_LIFE));
+            let stream = Bounded { stream, ends, seat };
+            let stream: Box<dyn Duplex> = match tls.filter(|_| first[0] == HANDSHAKE) {
+                Some(tls) => match tls.accept(stream).await {
+                    Ok(stream) => Box::new(stream),
+                    Err(error) => return tracing::debug!(%error, %from, "a TLS handshake failed"),
+                },
+                None => Box::new(stream),
+            };
             // This fails only when the agent ends: nothing takes connections any more.
-            let _ = http.send((Bounded { stream, ends, seat }, from)).await;
+            let _ = http.send((stream, from)).await;
         });
     }
 }
@@ -123,10 +145,10 @@ async fn answer(stream: TcpStream, page: &SharedPage) -> io::Result<()> {
 }
 
 impl axum::serve::Listener for Accepted {
-    type Io = Bounded;
+    type Io = Box<dyn Duplex>;
     type Addr = SocketAddr;
 
-    async fn accept(&mut self) -> (Bounded, SocketAddr) {
+    async fn accept(&mut self) -> (Self::Io, SocketAddr) {
         match self.http.recv().await {
             Some(accepted) => accepted,
             None => std::future::pending().await,

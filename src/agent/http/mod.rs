@@ -1,7 +1,7 @@
 //! The port for health checks of load balancers: the paths that Patroni's users know, HAProxy's
 //! agent-check on the same port, and the metrics of this one instance.
 //!
-//! - [`accept`] tells the two protocols apart and bounds connections; [`check`] is agent-check.
+//! - [`accept`] tells the protocols apart and bounds connections; [`check`] is agent-check.
 
 mod accept;
 mod check;
@@ -81,9 +81,10 @@ pub async fn serve(
     shared: SharedPage,
     sources: Sources,
 ) -> std::io::Result<()> {
+    let tls = sources.tls.clone();
     let app = paths(shared.clone(), sources.has_metrics)
         .merge(patroni::paths(shared.clone(), sources.into()));
-    axum::serve(accept::Accepted::new(listener, shared)?, app).await
+    axum::serve(accept::Accepted::new(listener, shared, tls)?, app).await
 }
 
 /// HAProxy asks with OPTIONS unless told otherwise.
@@ -136,7 +137,7 @@ fn paths(shared: SharedPage, has_patroni_metrics: bool) -> Router {
     for path in ["/async", "/asynchronous"] {
         app = app.route(path, asked(|now, wanted| is_replica(now, wanted) && !now.is_sync));
     }
-    // Regent has no cluster that is a standby of another one.
+    // Each instance of a service that follows an outside primary streams from there, and none leads.
     for path in ["/standby-leader", "/standby_leader"] {
         app = app.route(path, asked(|_, _| false));
     }

@@ -271,7 +271,7 @@ fn client_config(
     Ok(config)
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
+pub(super) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     let fail = |source| TlsError::Read { path: path.to_owned(), source };
     let size = std::fs::metadata(path).map_err(fail)?.len();
     if size > MAX_FILE_BYTES {
@@ -298,7 +298,7 @@ pub fn plain_pem(pem: &[u8]) -> String {
         .replace("----------BEGIN", "-----\n-----BEGIN")
 }
 
-fn private_key(path: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, TlsError> {
+pub(super) fn private_key(path: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, TlsError> {
     let pem = plain_pem(pem);
     PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|error| {
         let problem = match pem.contains("ENCRYPTED") {

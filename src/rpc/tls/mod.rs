@@ -21,6 +21,7 @@ mod gather;
 mod identity;
 mod material;
 mod places;
+mod public;
 mod registry;
 #[cfg(test)]
 mod tests;
@@ -43,6 +44,7 @@ pub(crate) use identity::hex;
 pub use identity::{IdentityError, PeerIdentity};
 pub use material::{plain_pem, sha256_of_bundle};
 pub use places::{NoPlace, Shares};
+pub use public::PublicTls;
 pub use verify::ExpectPeer;
 
 use identity::Facts;

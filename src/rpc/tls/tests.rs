@@ -464,3 +464,24 @@ fn pem_files_are_read_as_editors_save_them_and_an_encrypted_key_is_named() {
     std::fs::write(&files.key, read(&files.key).replace("PRIVATE", "ENCRYPTED PRIVATE")).unwrap();
     assert!(Tls::load(files).unwrap_err().to_string().contains("the key is encrypted"));
 }
+
+#[tokio::test]
+async fn a_public_port_serves_a_certificate_that_comes_late_and_outlasts_a_broken_renewal() {
+    let pki = Pki::new();
+    let mut request = Request::new(Role::Node, "1");
+    request.names = vec!["localhost".to_owned()];
+    issue(pki.dir(), &request).unwrap();
+    let (files, cert) = (pki.files(Role::Node, "1"), pki.dir().join("late.crt"));
+    let tls = PublicTls::new(&cert, &files.key);
+    assert!(PublicTls::flaw(&cert, &files.key).is_some());
+    assert!(tls.accept(tokio::io::duplex(64).0).await.is_err());
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    for text in [std::fs::read(&files.cert).unwrap(), b"half a file".to_vec()] {
+        std::fs::write(&cert, text).unwrap();
+        tokio::time::sleep(WATCH_INTERVAL).await;
+        let accept = async { tls.accept(listener.accept().await.unwrap().0).await };
+        let (served, _client) =
+            tokio::join!(accept, raw_client(&files, listener.local_addr().unwrap()));
+        assert!(served.is_ok());
+    }
+}

@@ -16,7 +16,7 @@ use axum::http::StatusCode;
 use axum::routing::get;
 use axum::{Json, Router};
 use regent_rpc::client::{Client, ClientOptions, OpenError};
-use regent_rpc::tls::Tls;
+use regent_rpc::tls::{PublicTls, Tls};
 use serde_json::{Value, json};
 
 use self::cluster::Nodes;
@@ -36,6 +36,8 @@ pub struct Sources {
     data_dir: PathBuf,
     /// `/metrics` has Patroni's metrics too.
     pub has_metrics: bool,
+    /// The port also speaks TLS.
+    pub tls: Option<Arc<PublicTls>>,
 }
 
 impl Sources {
@@ -46,6 +48,7 @@ impl Sources {
             nodes: Some(Nodes::new(client, config.service.clone())),
             data_dir: config.postgres.data_dir.clone(),
             has_metrics: config.http.patroni_metrics,
+            tls: config.http.tls.as_ref().map(|it| Arc::new(PublicTls::new(&it.cert, &it.key))),
         })
     }
 }

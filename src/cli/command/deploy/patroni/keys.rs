@@ -57,8 +57,9 @@ const WITHOUT_PLACE: &[(&[&str], Fate, &str)] = &[
         Fate::Needless, "Regent always rewinds or clones, and keeps only its own slots"),
     (&["postgresql.connect_address", "postgresql.config_dir"], Fate::Needless,
         "the list of hosts has the address, and the adoption finds the files"),
-    (&["restapi.certfile", "restapi.keyfile", "restapi.cafile", "restapi.verify_client"],
-        Fate::Unsupported, "the port has no TLS: let its checks use plain HTTP"),
+    (&["restapi.cafile", "restapi.verify_client"], Fate::Warning,
+        "the port asks for no client certificate; it is read-only"),
+    (&["restapi.keyfile_password"], Fate::Unsupported, "decrypt the key with `openssl pkey`"),
     (&["postgresql.callbacks"], Fate::Unsupported, "hooks.role of the agent has other arguments"),
     (&["postgresql.pre_promote"], Fate::Unsupported,
         "hooks.fence of the nodes runs only when a proof is missing"),
@@ -68,7 +69,7 @@ const WITHOUT_PLACE: &[(&[&str], Fate, &str)] = &[
     (&["slots"], Fate::Unsupported,
         "physical slots do not follow a failover; for logical ones see docs/postgres.md"),
     (&["standby_cluster"], Fate::Unsupported,
-        "a service follows no outside primary: do not adopt this cluster"),
+        "do not adopt this cluster: let a new service follow its primary, see docs/follow.md"),
     (&["tags.replicatefrom", "tags.nostream"], Fate::Unsupported, "each standby streams from the primary"),
     (&["primary_start_timeout", "master_start_timeout", "primary_stop_timeout", "master_stop_timeout"],
         Fate::Unsupported, "Regent fails a crashed primary over whenever it can"),
@@ -264,6 +265,13 @@ impl Carried {
                 )
             }
             "restapi.connect_address" => (&mut self.agent, "http.advertise", value.into()),
+            "restapi.certfile" => {
+                // Without a file of its own, the key is in the certificate's.
+                set(&mut self.agent, "http.tls.key", value);
+                self.note(Fate::Warning, key, "the port also answers without TLS");
+                (&mut self.agent, "http.tls.cert", value.into())
+            }
+            "restapi.keyfile" => (&mut self.agent, "http.tls.key", value.into()),
             "postgresql.bin_dir" if value.is_empty() => return Ok(Taken::to("postgres.bin_dir")),
             "postgresql.bin_dir" => (&mut self.agent, "postgres.bin_dir", value.into()),
             "postgresql.recovery_conf.restore_command" => {
