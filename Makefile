@@ -1,7 +1,7 @@
 # The commands for people and for CI. `verify` never writes to the tree, `fix` may.
 
 SHELL := bash
-.PHONY: basics demo deb image-context release hosts operator kubernetes test test-rest labs console observability soak campaign quick check verify fix setup long fuzz bench clean
+.PHONY: basics demo deb image-context release hosts patroni-tools operator kubernetes test test-rest labs console observability soak campaign quick check verify fix setup long fuzz bench clean
 
 # Shows the main job: the primary's host dies, a standby takes over, and no row is lost.
 demo: basics
@@ -28,6 +28,10 @@ release:
 # Follows the pages on installation, upgrade and migration on hosts with systemd. It needs root.
 hosts:
 	scripts/hosts
+
+# Compares the answers of check_patroni and HAProxy for Regent and for a real Patroni, in six states.
+patroni-tools:
+	scripts/patroni-tools
 
 # Lints and unit tests of the Kubernetes operator, and the tests of its chart. It needs no cluster.
 operator:

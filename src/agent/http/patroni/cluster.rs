@@ -83,7 +83,11 @@ pub fn page(page: &Page, now: &Published, known: Option<&Known>) -> Value {
     let roster = &page.roster;
     let leader = roster.members.iter().find(|one| one.leads).map_or("", |one| &one.name);
     let leader_end = known.and_then(|it| it.report(leader)?.position).map_or(0, |at| at.end);
-    let members = roster.members.iter().map(|one| {
+    // Patroni lists no member whose manager is silent, and checks count the members.
+    let is_listed = |one: &&Member| {
+        one.name == roster.me || known.is_none_or(|it| it.report(&one.name).is_some())
+    };
+    let members = roster.members.iter().filter(is_listed).map(|one| {
         let report = known.map(|it| it.report(&one.name));
         // This agent probes a new primary only some time after its promotion.
         let answers = one.answers
@@ -136,8 +140,8 @@ fn member(one: &Member, page: &Page, now: &Published) -> Value {
         "state": state,
         "host": host.trim_matches(['[', ']']),
         "port": port.parse::<u16>().ok(),
-        // Tools parse this field of each member. The report has the agent's port.
-        "api_url": format!("http://{host}/patroni"),
+        // Ivory shows no member if one lacks a port here. The report has the real one.
+        "api_url": format!("http://{host}:8008/patroni"),
         "timeline": if is_me { now.timeline } else { 0 },
         "tags": tags,
     });
@@ -174,9 +178,10 @@ fn add_report(shown: &mut Value, one: &Member, report: Option<&v1::Observation>,
     let Some(at) = at else { return };
     shown["timeline"] = at.timeline.into();
     if !one.leads {
-        // The primary's report may be newer, so it counts only for a standby that hears nothing of it.
-        let unreceived = if streams { 0 } else { leader_end.saturating_sub(at.end) };
-        shown["lag"] = report.replay_lag_bytes.max(unreceived).into();
+        // As in Patroni, `lag` counts the WAL that has not arrived, by two reports of different ages.
+        let unreceived = leader_end.saturating_sub(at.end);
+        (shown["lag"], shown["receive_lag"]) = (unreceived.into(), unreceived.into());
+        shown["replay_lag"] = unreceived.saturating_add(report.replay_lag_bytes).into();
         shown["lsn"] = Lsn(at.end).to_string().into();
     }
 }
@@ -231,7 +236,8 @@ mod tests {
         let wanted = json!({
             "name": "pg2", "role": "quorum_standby", "state": "running", "host": "pg2.example.org",
             "port": 5432, "api_url": "http://pg2.example.org:8008/patroni", "timeline": 3, "tags": {},
-            "lag": 800, "lsn": "0/64", "pending_restart": true,
+            "lag": 800, "receive_lag": 800, "replay_lag": 800,
+            "lsn": "0/64", "pending_restart": true,
         });
         assert_eq!(shown["members"][1], wanted);
     }
@@ -255,8 +261,11 @@ mod tests {
     }
 
     #[test]
-    fn an_old_report_gives_no_state_and_no_lag() {
-        let standby = &shown(RECENT_MS + 1)["members"][1];
-        assert_eq!((&standby["state"], &standby["lag"]), (&json!("unknown"), &json!("unknown")));
+    fn a_member_with_an_old_report_is_not_listed() {
+        let members = &shown(RECENT_MS + 1)["members"];
+        assert!(
+            members.as_array().expect("a list").iter().all(|it| it["name"] != "pg2"),
+            "{members}"
+        );
     }
 }
