@@ -97,6 +97,11 @@ pub(crate) fn keep(
         if left < parting.cluster.segment_bytes {
             return Ok((into, true));
         }
+        // A standby recycles the segments before its last restartpoint.
+        if !wal_dir.join(&name).exists() {
+            tracing::warn!(segment = name, "diverged WAL is already recycled; keeping the rest");
+            continue;
+        }
         left -= durable::copy(&wal_dir.join(&name), &into.join(&name), programs.owner)?;
     }
     timeline_history::copy_all(&options.data_dir, &into, programs.owner)?;
