@@ -33,6 +33,7 @@ groups:
         expr: |
           cluster_service:regent_writable:max == 0
           unless on (cluster, service) max_over_time(regent_service_problem_flag{code=~"writes_.*", planned="true"}[30s]) == 1
+          unless on (cluster, service) max_over_time(regent_service_problem_flag{code="follows_source"}[30s]) == 1
         for: 15s
         labels: {severity: critical}
         annotations:

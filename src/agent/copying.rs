@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use regent_core::agent::Done;
 use regent_core::id::InstanceName;
+use regent_core::role::Position;
 use regent_core::role::condition::ConditionKind;
 use regent_engine::{Copied, Discovery, HistoryFile, RebuildError, Relation, Source};
 
@@ -86,7 +87,22 @@ impl Tools {
                 tracing::warn!("archiving this former primary's last WAL segments timed out")
             }
         }
-        let diverged = match self.engine.compare(&line).await.map_err(failed(doing))? {
+        let mut relation = self.engine.compare(&line).await.map_err(failed(doing))?;
+        if self.is_outside(name) && matches!(relation, Relation::Follows | Relation::Diverged) {
+            let own = self.engine.wal_end().await.map_err(failed(doing))?;
+            // O1: a former primary of the source must not replace a newer copy.
+            if own.timeline > line.history.timeline {
+                return Err(StepError {
+                    doing,
+                    why: format!("{name} is on an older timeline than this copy"),
+                });
+            }
+            let from = Position { end: own.end, timeline: own.timeline, ..Position::default() };
+            if relation == Relation::Follows && self.engine.lacks_wal(&source, from).await {
+                relation = Relation::WalGone { from: own.end };
+            }
+        }
+        let diverged = match relation {
             Relation::Follows => false,
             Relation::Diverged => true,
             Relation::WalGone { from } => {

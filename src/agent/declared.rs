@@ -19,6 +19,8 @@ pub(crate) struct Declared {
     pub instance: bool,
     /// The nodes have never granted its role.
     pub is_new: bool,
+    /// The declaration names an outside primary.
+    pub has_source: bool,
     /// All declared instances.
     pub instances: Vec<v1::InstanceSpec>,
     /// Its role, once an agent of it has reported.
@@ -47,9 +49,17 @@ pub(crate) async fn ask(config: &AgentConfig, tls: Arc<Tls>) -> Result<Declared,
         Err(error) if error.kind() == CallErrorKind::NotFound => return Ok(Declared::default()),
         Err(error) => return Err(failed(&error)),
     };
-    let instances = service.spec.unwrap_or_default().instances;
+    let v1::ServiceSpec { instances, policy, .. } = service.spec.unwrap_or_default();
+    let has_source = policy.is_some_and(|it| it.follow.is_some());
     let instance = instances.iter().any(|it| it.name == config.instance.as_str());
     let roles = client.list_roles(Some(&config.service), read).await;
     let role = roles.map_err(|error| failed(&error))?.roles.into_iter().next();
-    Ok(Declared { service: true, instance, is_new: service.life == "declared", instances, role })
+    Ok(Declared {
+        service: true,
+        instance,
+        is_new: service.life == "declared",
+        has_source,
+        instances,
+        role,
+    })
 }

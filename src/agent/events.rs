@@ -123,6 +123,8 @@ impl Agent {
                 Sense::LoginFailed { why, works, tried: micros(tried) }
             }
             Report::Canary(sent, set, has_returned) => Sense::Committed { sent, set, has_returned },
+            Report::Source(look) => Sense::Source(look),
+            Report::LastRecord(end, is_shut_down) => Sense::LastRecord(end, is_shut_down),
             Report::Nudged(sent) => Sense::Nudged(sent),
             Report::Prepared(operation) => Sense::Checkpointed(operation),
             Report::Sessions(lowered) => Sense::Sessions(lowered),

@@ -19,6 +19,10 @@ pub enum Report {
     Bundle(Option<u64>),
     /// The database's facts, or why there are none, and when they were asked for.
     Seen(Reading, Result<Box<engine::Observation>, String>),
+    /// The hosts of an outside primary were probed, or this host can have no copy of it.
+    Source(Result<regent_core::agent::outside::SourceLook, String>),
+    /// Whether the record before this end of the copy's WAL is a shutdown checkpoint.
+    LastRecord(regent_core::role::Position, bool),
     /// A fresh connection.
     Probed(Result<Duration, NoLogin>),
     /// An own commit: when it was begun, under which set, whether it returned.

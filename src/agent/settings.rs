@@ -101,8 +101,8 @@ fn conditions(replay: &Replay, review: &Review) -> [(ConditionKind, Option<Strin
     let low = (!low.is_empty()).then(|| {
         let low = demands_text(low);
         format!(
-            "{low}: started as a standby it gets that; raise it here, unless you are lowering it on all \
-             instances"
+            "{low}: started as a standby it gets that; raise it here (senders by postgres.max_senders), \
+             unless you are lowering it on all instances"
         )
     });
     let joined = |all: &[String]| (!all.is_empty()).then(|| all.join("; "));
@@ -129,6 +129,8 @@ impl Tools {
                 tracing::warn!(%error, "cannot log in at the primary; restarting by the permit alone");
                 Box::new(())
             }
+            // An outside primary has no lock for Regent.
+            Err(SqlError::Source(_)) => Box::new(()),
             turn => turn.map_err(failed(doing))?,
         };
         let stopped = self.guard.stop(StopMode::Fast, STOP).await;

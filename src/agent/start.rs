@@ -270,6 +270,7 @@ async fn assemble(
     let verifications = crate::verify::Verifications::default();
     tasks.spawn(erased(verifications.work(postgres.clone(), reports.clone())));
     let cutovers = cutovers(&config, postgres, &guard, &beat, &reports, &mut tasks);
+    let outside = crate::outside::start(&engine, &guard, &reports, &mut tasks);
     let status = Status::new(Arc::clone(&page), config.state_dir.join("status.json"));
     if !config.hooks.role.is_empty() {
         let changed = Arc::clone(&status.changed);
@@ -307,6 +308,8 @@ async fn assemble(
             host_rules,
             has_settings,
             declared: Vec::new(),
+            sources: Vec::new(),
+            is_taken_over: false,
             discard: false,
             clone_sources: Vec::new(),
             reports,
@@ -336,6 +339,7 @@ async fn assemble(
             health,
             peers,
             cut,
+            outside,
             cutovers,
             verifications,
         },

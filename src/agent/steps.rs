@@ -72,6 +72,10 @@ pub struct Tools {
     pub has_settings: tokio::sync::watch::Receiver<bool>,
     /// Where the instances are.
     pub declared: Vec<InstanceSpec>,
+    /// The hosts of the outside primary that the service follows, each with its name.
+    pub sources: Vec<(String, InstanceName)>,
+    /// The log has granted the role by a takeover from such a primary.
+    pub is_taken_over: bool,
     /// An operator allowed the removal of the outdated copy before a new one is made.
     pub discard: bool,
     /// The standbys from which a new copy is made, if one of them streams.
@@ -316,6 +320,11 @@ impl Tools {
         Ok(Upstream { host, port, me, slot: Some(self.me.to_string()) })
     }
 
+    /// Whether this is a host of an outside primary.
+    pub(crate) fn is_outside(&self, name: &InstanceName) -> bool {
+        self.sources.iter().any(|(_, it)| it == name)
+    }
+
     /// Where another instance is.
     pub(crate) fn source(&self, name: &InstanceName) -> Result<Source, StepError> {
         let (host, port) = self.address(name)?;
@@ -325,7 +334,8 @@ impl Tools {
     pub(crate) fn address(&self, name: &InstanceName) -> Result<(String, u16), StepError> {
         let doing = "finding the upstream";
         let declared = self.declared.iter().find(|one| one.name == *name);
-        let address = declared.map(|one| one.address.as_str()).unwrap_or_default();
+        let outside = self.sources.iter().find(|(_, it)| it == name).map(|(address, _)| address);
+        let address = declared.map(|one| &one.address).or(outside).map_or("", String::as_str);
         let parsed = address.rsplit_once(':').and_then(|(host, port)| {
             Some((host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?))
         });
@@ -444,6 +454,12 @@ impl Tools {
 
     async fn promote(&self, timeline: u32, arm: Option<Arm>) -> Result<Done, StepError> {
         let doing = "promoting";
+        // O2: the service was deleted, and declared again without its source.
+        if self.engine.is_copy() && !self.is_taken_over {
+            let why = "the data is a copy of an outside primary, which may still take writes: declare the \
+                       service with policy.follow, and run `regent takeover`";
+            return Err(StepError { doing, why: why.to_owned() });
+        }
         let arm = arm.ok_or(StepError { doing, why: "there is no deadline".to_owned() })?;
         self.fits(doing, &arm)?;
         self.guard.arm(arm).await.map_err(failed(doing))?;

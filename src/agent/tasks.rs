@@ -31,6 +31,7 @@ pub(crate) struct Tasks {
     pub peers: watch::Sender<crate::trials::Peers>,
     /// A drill keeps the link down until then.
     pub cut: watch::Sender<Instant>,
+    pub outside: crate::outside::Inputs,
     pub cutovers: Cutovers,
     pub verifications: crate::verify::Verifications,
 }

@@ -7,8 +7,9 @@ use regent_core::id::InstanceName;
 use regent_core::role::WorkKind;
 use regent_core::role::observe::Run;
 use regent_core::site::Hearing;
+use regent_core::spec::Follow;
 use regent_core::verify::VerifyOrder;
-use regent_engine::{Against, DeclaredSettings, Source};
+use regent_engine::{Against, DeclaredSettings, OutsideSource, Source};
 use tokio::sync::watch;
 
 use crate::cutover::Situation;
@@ -16,7 +17,7 @@ use crate::roster;
 use crate::run::Agent;
 use crate::site::Duty;
 use crate::steps::Tools;
-use crate::{health, slots};
+use crate::{health, outside, slots};
 
 /// Wakes the task only for another value.
 fn update<T: PartialEq>(input: &watch::Sender<T>, value: T) {
@@ -63,6 +64,23 @@ impl Agent {
         let Some(told) = self.machine.instruction() else { return };
         let (tools, me) = (&mut self.tools, self.machine.me());
         tools.declared.clone_from(&told.spec.instances);
+        tools.sources = told.follows().into_iter().flat_map(Follow::named).collect();
+        tools.is_taken_over = told.outside.is_some_and(|it| it.is_taken);
+        tools.engine.name_source(told.follows().zip(told.outside).map(|(follow, order)| {
+            OutsideSource {
+                hosts: tools
+                    .sources
+                    .iter()
+                    .filter_map(|(_, name)| tools.source(name).ok())
+                    .collect(),
+                user: follow.user.clone(),
+                superuser: follow.superuser.clone(),
+                stream: Follow::stream_of(me),
+                slot: follow.slot_of(me),
+                ca: (!follow.ca.is_empty()).then(|| follow.ca.clone().into()),
+                tag: order.tag,
+            }
+        }));
         tools.site.clone_from(&told.site);
         tools.discard = matches!(told.work, Some((_, WorkKind::Reinit { discard: true })));
         tools.clone_sources = told.clone_sources(me).to_vec();
@@ -118,6 +136,18 @@ impl Agent {
         let peers =
             others.filter_map(|one| Some((one.name.clone(), tools.source(&one.name).ok()?)));
         update(&self.tasks.peers, answers.then(|| peers.collect()));
+        tools.sources.iter().for_each(|(address, _)| regent_names::learn(address));
+        let hosts = tools
+            .sources
+            .iter()
+            .filter_map(|(address, name)| Some((address.clone(), tools.source(name).ok()?)));
+        let begun = told.and_then(|told| told.outside?.begun);
+        let is_settled = told.is_some() && (local.serves() || local.streams());
+        update(
+            &self.tasks.outside.probes,
+            outside::Wanted { hosts: hosts.collect(), begun, is_settled },
+        );
+        update(&self.tasks.outside.end, local.replayed.filter(|_| begun.is_some()));
         update(&self.tasks.cutovers.situation, self.situation());
     }
 

@@ -70,6 +70,8 @@ pub enum Command {
     Switchover(command::role_change::Switchover),
     /// Make another instance primary, because the old one is gone
     Failover(command::role_change::Failover),
+    /// Give a service that follows an outside primary a primary of its own
+    Takeover(command::takeover::Args),
     /// Move the primaries of all services out of a region or a zone
     Evacuate(command::evacuate::Evacuate),
     /// Move home what an evacuation took away

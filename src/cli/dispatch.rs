@@ -8,7 +8,7 @@ use crate::command::{
     access, agent, approvals, audit, backup, bench, completions, console, database, demo, deploy,
     doctor, drill, election, evacuate, explain, haproxy_sync, instances, internal, lab, members,
     notify, operations, partitions, pgbouncer_sync, pki, recover, recovery, report, restore,
-    role_change, routes, server, services, simulate, status, verify, wait, windows, work,
+    role_change, routes, server, services, simulate, status, takeover, verify, wait, windows, work,
 };
 use crate::context::Context;
 use crate::error::{CliError, Context as _, Outcome};
@@ -43,6 +43,7 @@ pub fn dispatch(context: &Context, command: Command) -> BoxFuture<'_, Outcome> {
             Command::Database(verb) => database::run(context, verb).await,
             Command::Verify(args) => verify::run(context, args).await,
             Command::Switchover(args) => role_change::switchover(context, args).await,
+            Command::Takeover(args) => takeover::run(context, args).await,
             Command::Failover(args) => role_change::failover(context, args).await,
             Command::Evacuate(args) => evacuate::evacuate(context, args).await,
             Command::Failback(args) => evacuate::failback(context, args).await,

@@ -17,7 +17,7 @@ const INCIDENT: &str =
 const GROUPS: [(&str, &str); 10] = [
     ("Monitoring", "console doctor report notify"),
     ("Databases", "services instances restart reload reinit database verify wait"),
-    ("Regions and sites", "failback moves partitions"),
+    ("Regions and sites", "failback moves partitions takeover"),
     ("Planning", "freeze maintenance simulate drill slo"),
     ("Clients", "routes haproxy-sync pgbouncer-sync election"),
     ("Coordinators", "members backup-state restore-state recover-quorum"),

@@ -8,6 +8,7 @@ mod approvals;
 mod ask;
 mod bypass;
 mod detection;
+mod follow;
 mod keys;
 mod level;
 mod pair;
@@ -29,6 +30,7 @@ pub use approvals::Approvals;
 pub use ask::AskBefore;
 pub use bypass::{BYPASSES, Bypass, Countermeasure};
 pub use detection::{Check, Detection};
+pub use follow::Follow;
 pub use keys::{Declared, KeyChange, is_privileged};
 pub use pair::{PairSpec, PartitionSpec};
 pub use placement::{LAST_TIER, OnRpo, Placement, SyncScope};
@@ -184,6 +186,9 @@ pub struct Policy {
     /// The automatic failovers that wait for approval; `None`: never.
     #[n(20)]
     pub ask_before_failover: Option<AskBefore>,
+    /// The outside primary that the service follows until its takeover.
+    #[n(21)]
+    pub follow: Option<Box<Follow>>,
 }
 
 /// How long an operation waits for the routers that follow the service's routes. Before a planned
@@ -230,6 +235,7 @@ impl Policy {
             check: None,
             verify: None,
             ask_before_failover: None,
+            follow: None,
         };
         match mode {
             Mode::Quorum => common,

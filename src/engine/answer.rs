@@ -27,7 +27,7 @@ impl SqlError {
         match self {
             Self::Connect(source) | Self::Statement { source, .. } => answer(source),
             Self::Hidden(_) | Self::NoPrimaryYet | Self::NoPassword(_) => Some(Answer::Refused),
-            Self::TimedOut(_) | Self::OtherServer(_) | Self::Disk(_) => None,
+            Self::TimedOut(_) | Self::OtherServer(_) | Self::Disk(_) | Self::Source(_) => None,
         }
     }
 

@@ -120,6 +120,9 @@ pub enum DiskError {
 /// A connection to the server and a question to it.
 #[derive(Debug, thiserror::Error)]
 pub enum SqlError {
+    /// A host of an outside primary has failed a question.
+    #[error("the source: {0}")]
+    Source(std::io::Error),
     /// No session could be opened.
     #[error("cannot open a session")]
     Connect(#[source] tokio_postgres::Error),

@@ -114,6 +114,25 @@ pub struct Source {
     pub port: u16,
 }
 
+/// A primary that Regent does not manage, as one instance reaches it (protocol.md O).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OutsideSource {
+    /// The servers that may be that primary.
+    pub hosts: Vec<Source>,
+    /// The role that streams.
+    pub user: String,
+    /// The role with which the agent logs in to its own copy.
+    pub superuser: String,
+    /// The name of this instance's stream.
+    pub stream: String,
+    /// This instance's slot there.
+    pub slot: Option<String>,
+    /// The authorities of the servers' certificates; `None`: these are not checked.
+    pub ca: Option<PathBuf>,
+    /// Names the takeover in the database.
+    pub tag: u64,
+}
+
 /// The role in which the server is to come up.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StartAs {

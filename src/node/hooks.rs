@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use regent_core::command::{Command, RoleCommand};
 use regent_core::id::{Revision, ServiceName};
-use regent_core::state::approvals::{ApprovalRequest, Subject};
+use regent_core::state::approvals::ApprovalRequest;
 use regent_rpc::hook;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
@@ -84,7 +84,7 @@ impl NodeContext {
     }
 
     fn facts_of(&self, request: &ApprovalRequest<'_>) -> (RequestKey, Value) {
-        let ApprovalRequest { service, subject, kind, from, approval: asked, .. } = request;
+        let ApprovalRequest { service, kind, from, approval: asked, .. } = request;
         let terms = asked.terms.as_deref();
         let facts = json!({
             "cluster": self.config.cluster,
@@ -93,7 +93,7 @@ impl NodeContext {
             "question": asked.question.to_string(),
             "from": from,
             "kind": kind,
-            "candidate": (*subject != Subject::Policy).then_some(asked.candidate.as_str()),
+            "candidate": request.candidate(),
             "loss_ms": asked.loss.ms,
             "likely_ms": terms.and_then(|terms| terms.likely_ms),
             "needed": terms.map_or(1, |terms| terms.rules.needed),

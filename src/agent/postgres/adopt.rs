@@ -1,7 +1,7 @@
 //! `regent agent adopt`: a PostgreSQL that Regent did not set up becomes an instance of a service.
 //!
-//! It must never run while an agent, or another program that starts servers, works on the
-//! directory. It must never stop a server before everything else was found in order: clients are
+//! It must never take the directory while an agent, or another program that starts servers, works on
+//! it. It must never stop a server before everything else was found in order: clients are
 //! interrupted from that stop until the first grant.
 
 use std::path::{Path, PathBuf};
@@ -95,7 +95,14 @@ pub async fn adopt(
     let is_standby = survey.is_standby;
     survey.obstacles.extend(crate::owner::check(config).err().map(|it| it.to_string()));
     survey.obstacles.extend(undeclared(config, declared::ask(config, tls).await, is_standby));
-    survey.obstacles.extend(on_host(config, survey.running.as_ref(), survey.version));
+    // A preparation stops nothing, so the old manager may go on answering health checks.
+    if !options.prepare {
+        survey.obstacles.extend(starters(config, survey.running.as_ref(), survey.version));
+    }
+    if std::os::unix::net::UnixStream::connect(config.state_dir.join("fencer/socket")).is_ok() {
+        let why = "a fencer of Regent's runs for this agent: stop the agent and it";
+        survey.obstacles.push(why.to_owned());
+    }
     if config.fencer == crate::pod_fencer::FencerMode::Container
         && config.postgres.data_dir.join("postmaster.pid").exists()
     {
@@ -179,12 +186,17 @@ fn undeclared(
     if !declared.instance {
         return Some(format!("{service} has no instance {instance}: correct one of both"));
     }
+    if declared.has_source && declared.holder().is_none() {
+        return Some(format!(
+            "{service} follows an outside primary, and would not start this data: remove policy.follow"
+        ));
+    }
     let holder = declared.holder().filter(|_| !is_standby)?;
     Some(format!("{service} has a primary already, {holder}: only its standbys can be adopted"))
 }
 
-/// What else could start a server here: other programs, systemd units, a fencer.
-fn on_host(config: &AgentConfig, running: Option<&Running>, version: u32) -> Vec<String> {
+/// What else could start a server here: other programs, and systemd units.
+fn starters(config: &AgentConfig, running: Option<&Running>, version: u32) -> Vec<String> {
     let mut found: Vec<_> = rivals()
         .into_iter()
         .map(|(pid, name)| {
@@ -196,10 +208,6 @@ fn on_host(config: &AgentConfig, running: Option<&Running>, version: u32) -> Vec
         found.extend(units.into_iter().filter(|unit| is_enabled(unit)).map(|unit| {
             format!("the unit {unit} could start it beside Regent: systemctl mask {unit}")
         }));
-    }
-    let socket = config.state_dir.join("fencer/socket");
-    if std::os::unix::net::UnixStream::connect(socket).is_ok() {
-        found.push("a fencer of Regent's runs for this agent: stop the agent and it".to_owned());
     }
     found
 }

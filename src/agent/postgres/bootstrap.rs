@@ -106,8 +106,13 @@ mod tests {
         let spec =
             |name: &str| v1::InstanceSpec { name: name.into(), priority: 1, ..Default::default() };
         let instances = vec![spec("a"), spec("b")];
-        let mut declared =
-            Declared { service: true, instance: true, is_new: true, instances, role: None };
+        let mut declared = Declared {
+            service: true,
+            instance: true,
+            is_new: true,
+            instances,
+            ..Declared::default()
+        };
         let other = v1::RoleInstance { instance: "b".into(), live: true, ..Default::default() };
         let mut role = v1::Role { instances: vec![other], ..Default::default() };
         change(&mut declared, &mut role);

@@ -43,6 +43,22 @@ pub async fn init(config: &AgentConfig, options: InitOptions) -> Result<(), Init
     Ok(())
 }
 
+/// Writes only the passfile, for a service that follows an outside primary with this login.
+///
+/// # Errors
+/// [`InitError`].
+pub async fn init_passfile(
+    config: &AgentConfig,
+    user: String,
+    password: &str,
+) -> Result<(), InitError> {
+    crate::owner::check(config)?;
+    let postgres = Postgres::new(engine_options(config))?;
+    Ok(postgres
+        .write_passfile(secrets(config, &postgres).await?, user, Secret::of(password))
+        .await?)
+}
+
 /// The passwords of Regent's roles: the given ones, those of the passfile, or new ones.
 pub(super) async fn secrets(
     config: &AgentConfig,

@@ -76,6 +76,9 @@ pub fn service(it: &ServiceHealth) -> String {
             known(one.replay_bytes.map(bytes)),
         ]);
     }
+    if it.writes() == Some(Writes::Follows) {
+        return format!("{}\n{table}", describe(it));
+    }
     let mut losses = Table::pairs();
     losses.pair("Data loss if the primary is lost:", exposure(it.primary_loss.as_ref()));
     losses.pair("Data loss if its region is lost:", exposure(it.region_loss.as_ref()));
@@ -105,6 +108,9 @@ pub fn headline(it: &ServiceHealth) -> String {
     };
     match it.writes() {
         Some(Writes::Ok) => format!("{} takes writes.", it.service),
+        Some(Writes::Follows) => {
+            format!("{} follows an outside primary, and takes no writes.", it.service)
+        }
         Some(Writes::Down) => format!("{} is DOWN: no confirmed write for {since}.", it.service),
         _ => format!("{}: writes are UNKNOWN for {since}.", it.service),
     }
@@ -170,6 +176,7 @@ fn writes(it: &ServiceHealth) -> String {
         Some(Writes::Ok) if it.severity() == Some(Severity::Critical) => "ok, CRITICAL".to_owned(),
         Some(Writes::Ok) if it.severity() != Some(Severity::Ok) => "ok, see notes".to_owned(),
         Some(Writes::Ok) => "ok".to_owned(),
+        Some(Writes::Follows) => "follows a source".to_owned(),
         _ => format!("{} {}", it.writes.to_uppercase(), lasts(it)),
     }
 }

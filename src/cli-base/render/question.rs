@@ -130,6 +130,9 @@ pub fn plain_screen(row: &v1::Operation, asked: &v1::Approval, notes: &[String])
         OperationKind::Policy => {
             ("an operator may apply this change", "the declaration stays", "it ends at")
         }
+        OperationKind::SourceTakeover => {
+            ("a takeover may promote a copy", "the service goes on following", "it ends at")
+        }
         _ => (
             "the data of the service is replaced or removed",
             "the operation is aborted",

@@ -185,6 +185,13 @@ pub struct InitArgs {
     /// File with the password of --admin-user in its first line
     #[arg(long, value_name = "FILE")]
     admin_password_file: Option<PathBuf>,
+    /// Make no database, and write only the passfile: the service follows an outside primary as this role
+    #[arg(long, value_name = "USER", requires = "follow_password_file",
+        conflicts_with_all = ["if_new", "app_user", "admin_user"])]
+    follow_user: Option<String>,
+    /// File with the password of --follow-user in its first line
+    #[arg(long, value_name = "FILE", requires = "follow_user")]
+    follow_password_file: Option<PathBuf>,
 }
 
 /// Runs it.
@@ -275,6 +282,9 @@ async fn check(context: &Context, path: &Path, config: &AgentConfig) -> Outcome 
             causes.push(format!("{key}: {program:?} is not the whole path of an executable file"));
         }
     }
+    let flaw =
+        config.http.tls.as_ref().and_then(|it| regent_rpc::tls::PublicTls::flaw(&it.cert, &it.key));
+    causes.extend(flaw.map(|error| format!("http.tls: {error}")));
     if !causes.is_empty() {
         let what = format!("{} has to be corrected", path.display());
         return Err(CliError { causes, ..CliError::usage(what) });
@@ -327,6 +337,16 @@ fn password(file: &Path) -> Outcome<String> {
 
 async fn init(context: &Context, args: InitArgs) -> Outcome {
     let config = read(&args.config)?;
+    if let Some((user, file)) = args.follow_user.zip(args.follow_password_file) {
+        let written = regent_agent::init_passfile(&config, user, &password(&file)?).await;
+        written.map_err(|error| CliError::refused("no passfile was written").caused_by(error))?;
+        let path = config.postgres.passfile.display().to_string();
+        context.out.value(
+            || json!({ "passfile": path }),
+            || format!("wrote {path}; copy it to the other hosts"),
+        );
+        return Ok(());
+    }
     let app = match (args.app_user, args.app_database, args.app_password_file) {
         (Some(user), Some(database), Some(file)) => Some((user, password(&file)?, database)),
         _ => None,

@@ -153,6 +153,7 @@ pub fn instruction(
         repeat_start: annex.as_ref().is_some_and(|annex| !annex.is_current(instance)),
         is_rpo_lifted: annex.as_ref().is_some_and(|annex| annex.rpo_lifted.is_some()),
         is_kept_down: annex.as_ref().is_some_and(|it| it.keeps_down(&service.spec, role, instance)),
+        outside: annex.as_ref().and_then(|it| Some(it.outside.as_ref()?.order())),
         at: rows.at,
         directive: row.directive.clone(),
         epoch: role.epoch,

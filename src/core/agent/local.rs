@@ -10,7 +10,7 @@ use super::conditions::Conditions;
 use super::lowered::{Lowered, Override};
 pub use super::seen::{Found, Seen, SeenReceiver};
 use super::starved::Asked;
-use super::{Data, Halt, Lag, Naming, Notebook, OnDisk, World};
+use super::{Aim, Data, Halt, Lag, Naming, Notebook, OnDisk, World};
 use crate::id::{Epoch, InstanceName, Revision};
 use crate::mutant::{Mutant, leaves_out};
 use crate::role::observe::{Canary, Guarded, Observation, Probe, Receiver, Run};
@@ -25,7 +25,7 @@ pub const SILENT_MS: u64 = 5_000;
 /// and end without a restart; in most longer ones another instance is primary.
 const SHUT_LONG: Micros = Micros::from_ms(15_000);
 /// A standby that does not stream for this long is closed to readers for more than a moment.
-const STREAMLESS_AFTER: Micros = Micros::from_ms(1_000);
+pub(super) const STREAMLESS_AFTER: Micros = Micros::from_ms(1_000);
 /// A standby that still does not stream after this long is compared with its upstream once more.
 const COMPARE_AGAIN: Micros = Micros::from_ms(30_000);
 /// A look at the names is at most this old when it is heard of.
@@ -68,6 +68,8 @@ pub struct LogView {
     pub lag: Lag,
     /// A drill cuts the replication of this standby.
     pub is_cut: bool,
+    /// What the instance does about an outside primary.
+    pub aim: Aim,
 }
 
 /// Everything local.
@@ -473,7 +475,7 @@ impl Local {
             answers: self.fresh(now).is_some(),
             has_receiver: has_receiver && run != Run::Down,
             streams: self.streams_from_upstream(told) && run != Run::Down,
-            streamless: self.streamless.is_some_and(|since| now.since(since) >= STREAMLESS_AFTER),
+            streamless: self.is_streamless(now),
             asks_upstream: self.asks_upstream(told),
             starved: self.is_starved(),
             replayed: self.replayed.is_some(),
@@ -511,6 +513,7 @@ impl Local {
             blocked: self.blocked,
             lag: told.lag,
             is_cut: told.is_cut,
+            aim: told.aim.clone(),
         }
     }
 
@@ -557,6 +560,7 @@ impl Local {
             conditions: self.conditions.list(now),
             worked: self.worked,
             lowers: self.lowers,
+            may_have_clients: !self.open && !self.shut,
             ..Observation::default()
         }
     }

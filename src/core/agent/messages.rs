@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use crate::cutover::{CutoverOrder, CutoverReport};
 use crate::drill::Fault;
 use crate::id::{Epoch, Incarnation, InstanceName, Revision};
+use crate::role::outside::OutsideOrder;
 use crate::role::{AgentStart, Directive, Lsn, Order, Receipt, StopInstant, SyncSet, WorkKind};
 use crate::site::{SiteOrder, SiteReport};
-use crate::spec::{InstanceSpec, Parameters, ServiceSpec};
+use crate::spec::{Follow, InstanceSpec, Parameters, ServiceSpec};
 use crate::verify::{VerifyOrder, VerifyReport};
 
 /// The number under which a `hello` is answered.
@@ -107,6 +108,8 @@ pub struct Instruction {
     pub is_rpo_lifted: bool,
     /// A drill keeps this instance down (V4).
     pub is_kept_down: bool,
+    /// The service follows an outside primary, or has taken over from one (O).
+    pub outside: Option<OutsideOrder>,
 }
 
 /// What an agent is told of the settings.
@@ -134,6 +137,11 @@ impl Instruction {
             Order::Follow { upstream: from } | Order::Fetch { from, .. } => self.declared(from),
             _ => None,
         }
+    }
+
+    /// The outside primary that the service follows now.
+    pub fn follows(&self) -> Option<&Follow> {
+        self.spec.policy.follow.as_deref().filter(|_| self.outside.is_some_and(|it| !it.is_taken))
     }
 
     /// Whether commits wait for this instance, among others.

@@ -19,6 +19,7 @@
 //! - [`calm`]: how seldom it speaks while nothing happens.
 //! - [`slots`]: which replication slots it is to have. [`retention`]: how much WAL they may keep.
 //! - [`rest`]: when a primary whose disk stalls lets its lease grow old (C1).
+//! - [`outside`]: which host of an outside primary it follows (O).
 //! - [`room`]: whether a new copy fits on the disk, and what may go for it.
 //! - [`right`]: until when it may serve writes, lease (C1) or certificate (K), and be named (S8).
 
@@ -35,6 +36,7 @@ pub mod lowered;
 pub mod machine;
 pub mod messages;
 pub mod notebook;
+pub mod outside;
 pub mod ownership;
 pub mod patience;
 pub mod pause;
@@ -65,4 +67,4 @@ pub use reports::Reports;
 pub use rest::pace;
 pub use right::{Naming, Right, may_stay_shut};
 pub use step::{Step, next};
-pub use world::{Data, Halt, Lag, OnDisk, World};
+pub use world::{Aim, Data, Halt, Lag, OnDisk, World};

@@ -4,7 +4,7 @@
 //! is no evidence: the upstream may be starting, cut off or not promoted. The agent asks the upstream several
 //! times, and stops the standby only if each answer came from a primary.
 
-use super::local::{Local, LogView, Seen};
+use super::local::{Local, LogView, STREAMLESS_AFTER, Seen};
 use crate::role::condition::ConditionKind;
 use crate::time::{Micros, Reading};
 
@@ -48,6 +48,11 @@ impl Local {
         if self.seen.as_ref().is_some_and(|(last, _)| last.replayed_to() < seen.replayed_to()) {
             self.asked.answers = 0;
         }
+    }
+
+    /// Whether the standby has been without a stream for longer than a reconnection takes.
+    pub(super) fn is_streamless(&self, now: Reading) -> bool {
+        self.streamless.is_some_and(|since| now.since(since) >= STREAMLESS_AFTER)
     }
 
     /// Whether the upstream is to be asked now.

@@ -1,7 +1,7 @@
 //! The next step of an instance (protocol.md D, E): one function, one `match` per order.
 
 use super::notebook::{Notebook, Pledge};
-use super::world::{Data, Halt, Lag, OnDisk, World};
+use super::world::{Aim, Data, Halt, Lag, OnDisk, World};
 use crate::id::{Epoch, InstanceName, Revision};
 use crate::mutant::{Mutant, leaves_out};
 use crate::role::observe::Run;
@@ -101,6 +101,7 @@ pub fn next(notebook: &Notebook, world: &World) -> Step {
     }
     let Some(directive) = &notebook.directive else { return Step::Rest };
     match &directive.order {
+        Order::Wait if world.aim != Aim::None => copy(world),
         // The first grant compares all copies: one that is down says how far it reaches, too.
         Order::Wait => match (&world.data, world.run) {
             (Data::Present(_), Run::Down) if world.position.is_none() => Step::FindEnd,
@@ -313,6 +314,33 @@ fn follow(world: &World, epoch: Epoch, upstream: &InstanceName) -> Step {
                 _ => idle,
             }
         }
+    }
+}
+
+/// O: a copy of an outside primary. Readers stay while the source is away.
+fn copy(world: &World) -> Step {
+    match (&world.aim, &world.data, world.run) {
+        (Aim::Follow(host), ..) => match follow(world, Epoch::NONE, host) {
+            // A rewind would need more rights at the source, and a checkpoint there.
+            Step::Rewind(host) => Step::Clone(host),
+            step => step,
+        },
+        (Aim::None | Aim::Unknown, ..) => Step::Rest,
+        (_, _, Run::Primary) => Step::Kill,
+        (_, Data::Empty | Data::Broken, _) => {
+            Step::Stuck("cannot clone: the source has no primary to follow")
+        }
+        (_, Data::Present(OnDisk::Primary), Run::Down) => Step::CloseOnDisk,
+        (_, _, Run::Down) => Step::StartStandby(None),
+        (Aim::Leave, Data::Present(OnDisk::Standby(Some(_))), Run::Starting) => Step::Kill,
+        (_, _, Run::Starting | Run::Stopping | Run::Rebuilding) => Step::Rest,
+        _ if !world.answers => Step::Rest,
+        (Aim::Leave | Aim::End, ..) if world.has_receiver || world.upstream() != Some(&None) => {
+            Step::Detach
+        }
+        (Aim::End, ..) if !world.replayed => Step::Replay,
+        _ if !world.open || world.ajar => Step::Open,
+        _ => Step::Rest,
     }
 }
 

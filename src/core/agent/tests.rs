@@ -40,6 +40,7 @@ pub(crate) fn standby() -> World {
         blocked: false,
         lag: super::Lag::Within,
         is_cut: false,
+        aim: super::Aim::None,
         me: name("a"),
         accepted: true,
         may_serve: false,

@@ -97,6 +97,26 @@ pub struct World {
     pub lag: Lag,
     /// A drill cuts the replication of this standby.
     pub is_cut: bool,
+    /// What the instance does about an outside primary.
+    pub aim: Aim,
+}
+
+/// What a copy does about the outside primary that its service follows (protocol.md O).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Aim {
+    /// The instance follows none.
+    #[default]
+    None,
+    /// The hosts are not probed yet.
+    Unknown,
+    /// Stream from this host.
+    Follow(InstanceName),
+    /// No host can be followed. A stream that exists goes on.
+    Stay,
+    /// End the stream, because commits would wait for it (O1).
+    Leave,
+    /// End the stream and replay all WAL, for a takeover.
+    End,
 }
 
 /// How the standbys of other regions stand to a hard RPO (H7).

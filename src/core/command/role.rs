@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::Lapsed;
 use crate::id::{Epoch, InstanceName, Revision};
 use crate::reason::Reason;
+use crate::role::outside::TakeoverStep;
 use crate::role::{AgentStart, FenceKind, Loss, Lsn, Phase, Position, Receipt, StopInstant};
 use crate::state::role::question::{Override, Question, Say};
 use crate::state::version::{
@@ -297,6 +298,13 @@ pub enum RoleCommand {
         #[n(5)]
         reason: Reason,
     },
+    /// A step of the takeover from an outside primary (O).
+    #[n(28)]
+    #[serde(skip)]
+    TakeOver {
+        #[n(0)]
+        step: Box<TakeoverStep>,
+    },
 }
 
 impl RoleCommand {
@@ -324,7 +332,7 @@ impl RoleCommand {
             Self::AskPeople { question, .. } if question.overrides.contains(&Override::Policy) => {
                 RECOVERY_LEVEL
             }
-            Self::AskFirst { .. } => RECOVERY_LEVEL,
+            Self::AskFirst { .. } | Self::TakeOver { .. } => RECOVERY_LEVEL,
             Self::PlanFailover { .. }
             | Self::LapseHold { .. }
             | Self::BeginHook { .. }
@@ -363,6 +371,7 @@ impl RoleCommand {
             Self::AdvanceOperation { .. } => "operation.advance",
             Self::OpenApproval { .. } | Self::AskPeople { .. } => "approval.open",
             Self::AnswerApproval { .. } | Self::CastVote { .. } => "approval.answer",
+            Self::TakeOver { .. } => "service.takeover",
             Self::SetPause { .. } => "service.pause",
             Self::ReplaceInstance { .. } => "instance.replace",
         }

@@ -94,6 +94,8 @@ pub enum ConditionKind {
     PeerUnreachable,
     /// Commits wait, because no standby in another region keeps up with the hard RPO.
     RpoBlocks,
+    /// The instance cannot follow the outside primary; the detail says why.
+    SourceFault,
     /// A kind that only a later release knows.
     Other,
 }
@@ -139,6 +141,7 @@ worded!(ConditionKind {
     PeerRefuses = "peer_refuses",
     PeerUnreachable = "peer_unreachable",
     RpoBlocks = "rpo_blocks",
+    SourceFault = "source_fault",
     Other = "other",
 });
 

@@ -4,6 +4,7 @@
 pub mod condition;
 pub mod observe;
 pub mod order;
+pub mod outside;
 pub mod plan;
 pub mod position;
 pub mod promises;

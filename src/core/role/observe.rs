@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{Epoch, InstanceName, Revision};
 use crate::role::condition::{Condition, ConditionKind};
+use crate::role::outside::SourceReport;
 use crate::role::{DirectiveNumber, Lsn, Position};
 use crate::time::WallMs;
 
@@ -101,6 +102,10 @@ pub struct Observation {
     pub gauges: Gauges,
     /// The agent rests, and its next report is due after this long; 0: it does not rest.
     pub rest_ms: u64,
+    /// The agent has not opened the server, and has not shut it either: it has just started beside it.
+    pub may_have_clients: bool,
+    /// What the agent knows of the outside primary that its instance follows.
+    pub source: Option<Box<SourceReport>>,
 }
 
 /// Measurements that no decision reads. `None`: unknown, or the agent is of an older release.
@@ -259,7 +264,13 @@ impl Observation {
             (seen.run, probe, seen.stopped_in_order, seen.works, seen.lowers, seen.serving)
         };
         let done = |seen: &Self| (seen.set_in_force, seen.covered, seen.prepared, seen.worked);
+        let source = |seen: &Self| {
+            seen.source
+                .as_ref()
+                .map(|it| (it.probed_for, it.writable.is_some(), it.unclear.is_some(), it.end))
+        };
         state(self) != state(before)
+            || source(self) != source(before)
             || done(self) != done(before)
             || from(self) != from(before)
             || !streams(self).eq(streams(before))

@@ -7,7 +7,7 @@
 use super::policy_key::Guarded::{Always, IfWeaker, Never};
 use super::policy_key::KeyKind::{Flag, List, Number, Optional, Small, Table, Text, Weights, Word};
 use super::policy_key::{KeyValue, Keys, PolicyKey};
-use super::{Check, OnRpo, Policy, VerifyPolicy};
+use super::{Check, Follow, OnRpo, Policy, VerifyPolicy};
 use crate::state::version::{
     DETECTION_LEVEL, DRAIN_LEVEL, DRILLS_LEVEL, FIRST_FEATURE_LEVEL, PLACEMENT_LEVEL,
     RECOVERY_LEVEL, REGIONS_LEVEL, STRICT_LEVEL, VERIFY_LEVEL,
@@ -232,7 +232,35 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
     PolicyKey { name: "verify.max_mib_s", kind: Small(|it| &mut verify(it).effort.max_mib_s),
         comment: "the most that it reads from each server. 0: no limit",
         meaning: "the most that they read from each server in a second. 0: no limit", ..KEY },
+    PolicyKey { name: "follow", kind: Optional(|it| it.follow.is_some(), |it| _ = follow(it)),
+        level: RECOVERY_LEVEL,
+        comment: "a new service copies a primary that Regent does not manage, until `regent takeover`",
+        meaning: "[the outside primary](follow.md) that a new service follows until its takeover", ..KEY },
+    PolicyKey { name: "follow.hosts", kind: List(|it| &mut follow(it).hosts, "host:port in quotes"),
+        guard: Always, example: "[\"old1:5432\", \"old2:5432\"]", default: "required",
+        allowed: "1 to 64 of `host:port`",
+        comment: "each server that may be the primary there",
+        meaning: "each server that may be the source's primary", ..KEY },
+    PolicyKey { name: "follow.user", kind: Text(|it| &mut follow(it).user), guard: Always,
+        example: "\"replicator\"", default: "required",
+        comment: "its password is in each agent's passfile",
+        meaning: "the role that streams. Its password is in each agent's `postgres.passfile`", ..KEY },
+    PolicyKey { name: "follow.superuser", kind: Text(|it| &mut follow(it).superuser), guard: Always,
+        comment: "the agents log in to their own copies as this role, without a password",
+        meaning: "a superuser of the source. The agents log in as this role, only to their copies", ..KEY },
+    PolicyKey { name: "follow.slot_prefix", kind: Text(|it| &mut follow(it).slot_prefix), default: "none",
+        allowed: "up to 30 of `a-z`, `0-9` and `_`",
+        comment: "with a prefix, each instance has a slot there, which can fill the source's disk",
+        meaning: "with a prefix, each instance has the slot `PREFIX_INSTANCE` at the source", ..KEY },
+    PolicyKey { name: "follow.ca", kind: Text(|it| &mut follow(it).ca), guard: Always, default: "none",
+        allowed: "a file on each host",
+        comment: "a file on each host. Without it, the source's certificate is not checked",
+        meaning: "the authorities for `sslmode=verify-full`. Without it the agents use `prefer`", ..KEY },
 ];
+
+fn follow(policy: &mut Policy) -> &mut Follow {
+    policy.follow.get_or_insert_default()
+}
 
 fn blocks(policy: &Policy) -> bool {
     policy.placement.on_rpo == OnRpo::Block

@@ -78,6 +78,7 @@ impl ServiceSpec {
         self.check_weights(&mut problems);
         self.check_detection(&mut problems);
         self.check_verify(&mut problems);
+        self.check_follow(&mut problems);
         let tags = &self.policy.tags;
         if tags.len() > crate::limits::MAX_SELECTED
             || tags.iter().any(|tag| crate::id::ServiceName::parse(tag).is_err())
@@ -338,7 +339,7 @@ impl InstanceSpec {
 }
 
 /// Checks `host:port`; an IPv6 address stands in brackets.
-fn check_address(address: &str) -> Result<(), Reason> {
+pub(super) fn check_address(address: &str) -> Result<(), Reason> {
     let Some((host, port)) = address.rsplit_once(':') else {
         return Err(reason!(no_port));
     };

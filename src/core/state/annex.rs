@@ -7,9 +7,12 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::State;
 use super::journal::Draft;
 use super::moves::Area;
 use super::role::row::ServiceRole;
+use super::role::source::Outside;
+use super::tables::Tables;
 use super::version::{ANNEX_LEVEL, PERMITS_LEVEL};
 use crate::cutover::History;
 use crate::id::{Incarnation, InstanceName, Revision, ServiceName};
@@ -52,6 +55,10 @@ pub struct Annex {
     #[n(7)]
     #[serde(skip)]
     pub staged: Option<Staged>,
+    /// The outside primary that the service follows, or has taken over from.
+    #[n(8)]
+    #[serde(skip)]
+    pub outside: Option<Box<Outside>>,
 }
 
 /// A switchover that stands for the loss of the primary's zone or region (V4).
@@ -146,6 +153,29 @@ impl Annex {
         };
         spec.instances.iter().map(|one| (one.name.clone(), name_of(&one.name))).collect()
     }
+}
+
+impl Tables {
+    pub(super) fn following(&self, name: &ServiceName) -> Option<&Outside> {
+        self.annexes().get(name)?.outside.as_deref().filter(|it| !it.is_taken)
+    }
+}
+
+impl State {
+    /// The row of a service that follows an outside primary now.
+    pub fn following(&self, name: &ServiceName) -> Option<&Outside> {
+        self.tables.following(name)
+    }
+}
+
+/// The service has a primary of its own.
+pub(super) fn end_following(draft: &mut Draft<'_>, name: &ServiceName) {
+    change(draft, name, |row| {
+        if let Some(it) = &mut row.outside {
+            it.request.take_if(|it| !it.approval.is_granted());
+            (it.is_taken, it.begun) = (true, None);
+        }
+    });
 }
 
 /// Changes the annex of a service. An annex without content has no row.

@@ -89,6 +89,7 @@ fn judge(
     }
     if changes_spec {
         role::life::may_change(rows, spec)?;
+        role::outside::may_change(rows, spec)?;
         cutover::may_change(rows, spec)?;
         pair::may_put_service(rows, spec)?;
     }
@@ -151,6 +152,7 @@ fn write(draft: &mut Draft<'_>, old: Option<&Service>, spec: ServiceSpec, change
     if changes_spec {
         service::align_partitions(draft, &name, spec.partitions.iter().collect());
         role::life::change(draft, &spec);
+        role::outside::declared(draft, &spec);
         if let Some(old) = old.filter(|old| old.spec.policy != spec.policy) {
             role::holder::replaced(draft, &name, old.spec.policy.clone());
         }

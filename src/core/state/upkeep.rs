@@ -134,6 +134,8 @@ impl Work {
             WorkKind::Reinit { .. } => !is_primary,
             WorkKind::Restart { .. } => match self.turn {
                 Turn::Undecided => false,
+                // Copies of an outside primary have no lock that would order them.
+                Turn::Standbys if holder.is_none() => self.left().next() == Some(instance),
                 Turn::Standbys => !is_primary,
                 Turn::Primary => is_primary,
             },
@@ -232,12 +234,14 @@ pub(super) fn begin(
         return Err(Rejection::InUse { what, name, by });
     }
     let roles = draft.rows().roles().get(name).cloned();
+    // No commit waits for a copy of an outside primary, so its work needs no permit.
+    let follows = draft.rows().following(name).is_some();
     if matches!(kind, WorkKind::Reinit { .. }) {
         if instances.len() != 1 {
             let problem = reason!(instances_named, count = instances.len());
             return Err(invalid("instances", problem, reason!(fix_one_instance)));
         }
-        may_be_copied(roles.as_deref(), &instances, draft.level())?;
+        may_be_copied(roles.as_deref().filter(|_| !follows), &instances, draft.level())?;
     } else if instances.is_empty() {
         instances = all;
     }
@@ -255,12 +259,12 @@ pub(super) fn begin(
         kind,
         instances,
         done: BTreeSet::new(),
-        turn: Turn::default(),
+        turn: if follows { Turn::Standbys } else { Turn::default() },
         by: draft.by.to_string(),
         reason: reason.clone(),
         at: draft.at,
         end: None,
-        check: (draft.level() >= PERMITS_LEVEL).then_some(check),
+        check: (draft.level() >= PERMITS_LEVEL && !follows).then_some(check),
         waits_for: None,
     };
     let names: Vec<_> = work.instances.iter().map(InstanceName::as_str).collect();
@@ -371,6 +375,17 @@ pub(super) fn advance(
     draft.set_upkeep(name, Some(Upkeep { work: Some(work), ..row }));
     draft.note("work.advanced", name.as_str(), "", &outcome);
     Ok(Reply::Done { revision: draft.revision })
+}
+
+/// Work on copies has no permits, so it must not go on beside a primary.
+pub(in crate::state) fn end_at_takeover(
+    draft: &mut Draft<'_>,
+    name: &ServiceName,
+) -> Result<(), Rejection> {
+    let Some(id) = row(draft, name).open_work().map(|work| work.id) else { return Ok(()) };
+    end(draft, name, id, &reason!(takeover_from_source))?;
+    super::operations::track(draft);
+    Ok(())
 }
 
 /// Gives work up. What is done stays done.

@@ -2,6 +2,7 @@
 //! agent names only the one that it needs. Every call may be repeated.
 
 mod archiver;
+mod followers;
 mod probes;
 mod rebuilds;
 mod settings;
@@ -11,6 +12,7 @@ mod stager;
 mod verifier;
 
 pub use self::archiver::{ArchiveSurvey, Archiver};
+pub use self::followers::Followers;
 pub use self::probes::{Ping, Probes, Served};
 pub use self::rebuilds::Rebuilds;
 pub use self::settings::Settings;
@@ -21,6 +23,6 @@ pub use self::verifier::{Against, Verified, Verifier};
 use crate::engine::Engine;
 
 /// An engine with each capability that belongs to its one server.
-pub trait Database: Engine + Probes + Settings + Slots + Rebuilds + Archiver {}
+pub trait Database: Engine + Probes + Settings + Slots + Rebuilds + Archiver + Followers {}
 
-impl<T: Engine + Probes + Settings + Slots + Rebuilds + Archiver> Database for T {}
+impl<T: Engine + Probes + Settings + Slots + Rebuilds + Archiver + Followers> Database for T {}

@@ -4,12 +4,16 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use regent_core::agent::outside::SourceHost;
 use regent_core::agent::retention::{Retention, Space};
+use regent_core::role::Position;
 use regent_core::role::observe::Discarded;
 use regent_core::spec::Check;
 use tokio::time::Instant;
 
-use crate::capability::{ArchiveSurvey, Archiver, Ping, Probes, Rebuilds, Served, Settings, Slots};
+use crate::capability::{
+    ArchiveSurvey, Archiver, Followers, Ping, Probes, Rebuilds, Served, Settings, Slots,
+};
 use crate::checks::PeerFault;
 use crate::checks::{Health, Pending, Replay, Review};
 use crate::engine::{ServerProcess, Turn};
@@ -18,7 +22,7 @@ use crate::facts::{
     Cause, Copied, GenerationId, HistoryFile, Login, LostTransactions, Lowered, LoweredSession,
     Override, Relation, SourceLine,
 };
-use crate::orders::{DeclaredSettings, Secrets, Source, Upstream};
+use crate::orders::{DeclaredSettings, OutsideSource, Secrets, Source, Upstream};
 use crate::postgres::instance::Postgres;
 use crate::postgres::replication::retention;
 
@@ -78,6 +82,23 @@ impl Settings for Postgres {
         role: Option<&str>,
         postmaster: &dyn ServerProcess,
     ) -> Result<(), ChangeError>;
+}
+
+#[regent_boxed::boxed]
+impl Followers for Postgres {
+    fn name_source(&self, source: Option<OutsideSource>) {
+        *self.options.shared.source.lock() = source;
+    }
+
+    fn is_copy(&self) -> bool {
+        self.options.borrowed().is_some()
+    }
+
+    async fn become_copy(&self) -> Result<u32, DiskError>;
+    async fn ask_source(&self, host: &Source, within: Duration) -> SourceHost;
+    async fn lacks_wal(&self, host: &Source, from: Position) -> bool;
+    async fn ends_with_shutdown(&self, end: Position) -> Result<bool, DiskError>;
+    async fn end_copy(&self, server: &dyn ServerProcess) -> Result<(), ChangeError>;
 }
 
 #[regent_boxed::boxed]

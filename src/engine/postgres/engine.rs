@@ -26,7 +26,7 @@ use super::replication::{
 use super::wal::{
     checkpoint, disk_probe, shutdown_checkpoint, switch_wal, timeline_history, waldump,
 };
-use super::{DeclaredSettings, basebackup};
+use super::{DeclaredSettings, basebackup, outside};
 use crate::checks::{Pending, Replay, Review};
 use crate::engine::{Engine, ServerProcess, Turn};
 use crate::error::{ChangeError, CommitError, DiskError, RebuildError, SqlError};
@@ -109,6 +109,7 @@ impl Engine for Postgres {
             epoch.incarnation, epoch.revision
         );
         let by = after(within);
+        outside::roles::make(self, by).await?;
         let names = self
             .disk(|options, programs| {
                 Ok(Managed::load(&options.data_dir, programs.owner)?.get(NAMES).to_owned())
@@ -179,6 +180,7 @@ impl Engine for Postgres {
         within: Duration,
     ) -> Result<Duration, ChangeError> {
         let began = Instant::now();
+        outside::roles::make(self, began + within).await?;
         synchronous_standbys::set(self, names, postmaster, began + within).await?;
         Ok(began.elapsed())
     }
@@ -411,7 +413,10 @@ impl Postgres {
         source: &Source,
         within: Duration,
     ) -> Result<SourceLine, SqlError> {
-        identify_system::line(&self.options, source, within).await
+        match self.options.outside(&source.host, source.port) {
+            Some(it) => Ok(outside::source::line(&self.options, (source, &it), within).await?.0),
+            None => identify_system::line(&self.options, source, within).await,
+        }
     }
 
     /// See [`crate::Rebuilds::compare`].

@@ -63,6 +63,7 @@ impl Postgres {
     pub fn new(options: Options) -> Result<Self, DiskError> {
         let options = Options { data_dir: behind_link(&options.data_dir), ..options };
         declared_file::load(&options)?;
+        options.load_borrowed()?;
         let wanted = pg_control::data_version(&options.data_dir)?;
         let programs = wanted.map_or_else(|| options.any_programs(), |it| options.programs(it))?;
         Ok(Self {
@@ -176,9 +177,14 @@ pub(crate) async fn open_all(pg: &Postgres, by: Instant) -> Result<(), SqlError>
 /// Closes the idle sessions if the server shuts down. A smart shutdown would wait for them for ever.
 pub(crate) async fn close_all_if_stopping(pg: &Postgres) {
     if pg.is_stopping().await {
-        [&pg.monitor, &pg.slots, &pg.checkpoints].into_iter().for_each(PersistentSession::close);
-        [&pg.epoch, &pg.canary, &pg.probe].into_iter().for_each(Lane::close);
+        close_all(pg);
     }
+}
+
+/// Closes the idle sessions.
+pub(crate) fn close_all(pg: &Postgres) {
+    [&pg.monitor, &pg.slots, &pg.checkpoints].into_iter().for_each(PersistentSession::close);
+    [&pg.epoch, &pg.canary, &pg.probe].into_iter().for_each(Lane::close);
 }
 
 /// What the files looked like at the last review, and what it found.

@@ -11,7 +11,7 @@ use parking_lot::RwLock;
 use super::auth::ssl::TlsFiles;
 use super::programs::{NEWEST, Programs};
 use crate::error::DiskError;
-use crate::orders::DeclaredSettings;
+use crate::orders::{DeclaredSettings, OutsideSource};
 
 /// Settings of one instance. None of them is secret: passwords are in the passfile.
 #[derive(Clone, Debug)]
@@ -91,6 +91,18 @@ pub struct LiveOptions {
     pub(super) admitted: parking_lot::Mutex<BTreeMap<crate::postgres::options::Purpose, String>>,
     /// A standby without an upstream keeps its declared delay.
     pub(super) keeps_delay: AtomicBool,
+    /// The outside primary that the instance follows.
+    pub(super) source: parking_lot::Mutex<Option<OutsideSource>>,
+    /// Set while the data lacks Regent's roles.
+    pub(super) borrowed: parking_lot::Mutex<Option<Borrowed>>,
+}
+
+/// The login of the agent on a copy of an outside primary.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Borrowed {
+    pub superuser: String,
+    /// The comments on the schema `regent` by which this copy knows its takeover, the newest last.
+    pub tags: Vec<String>,
 }
 
 impl Options {
@@ -136,6 +148,19 @@ impl Options {
             archive: None,
             shared: Arc::default(),
         }
+    }
+
+    pub(super) fn borrowed(&self) -> Option<Borrowed> {
+        self.shared.borrowed.lock().clone()
+    }
+
+    /// The outside primary, if this is one of its hosts.
+    pub(super) fn outside(&self, host: &str, port: u16) -> Option<OutsideSource> {
+        let source = self.shared.source.lock();
+        source
+            .as_ref()
+            .filter(|it| it.hosts.iter().any(|it| it.host == host && it.port == port))
+            .cloned()
     }
 
     /// The newest major version that may run.
@@ -234,4 +259,6 @@ pub(crate) enum Purpose {
     Repair,
     /// One login of the agent itself.
     Agent,
+    /// The agent's logins to a copy of an outside primary.
+    Copy,
 }

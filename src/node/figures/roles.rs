@@ -52,11 +52,14 @@ pub(super) fn fill(metrics: &Metrics, context: &NodeContext, state: &State) {
         let live = |role: &ServiceRole| {
             role.lease.as_ref().is_some_and(|lease| context.clocks.believed_live(lease.session))
         };
-        count_role(&mut roles, role, live(role));
+        let follows = state.following(name).is_some_and(|it| it.begun.is_none());
+        if !follows {
+            count_role(&mut roles, role, live(role));
+        }
         if !leads {
             continue;
         }
-        without += u64::from(role.holder.is_none());
+        without += u64::from(role.holder.is_none() && !follows);
         for (instance, row) in &role.instances {
             let fact = facts.of(name, instance);
             let heard = fact.is_some_and(|fact| verdict::is_fresh(fact, now));

@@ -55,7 +55,7 @@ fn show(
     };
     set(&metrics.service_writable, &|it| Some(f64::from(it.writes == Writes::Ok)));
     set(&metrics.service_unwritable, &|it| match it.writes {
-        Writes::Ok => Some(0.0),
+        Writes::Ok | Writes::Follows => Some(0.0),
         Writes::Down | Writes::Unknown => Some(seconds(now.0.saturating_sub(it.since.0))),
     });
     set(&metrics.service_status, &|it| match it.severity() {

@@ -10,6 +10,7 @@ use regent_core::command::{Command, RoleCommand, ServiceCommand, WorkCommand};
 use regent_core::id::{Revision, ServiceName};
 use regent_core::reason::Reason;
 use regent_core::reply::Reply;
+use regent_core::role::outside::TakeoverStep;
 use regent_core::state::State;
 use regent_core::state::approvals::ApprovalRequest;
 use regent_core::state::bindings::Reach;
@@ -410,8 +411,25 @@ impl OperationService for OperationHandler {
             report: report.collect(),
             health,
             fence_hook: !self.0.config.hooks.fence.is_empty(),
+            outside: regent_rpc::convert::records::outside_out(&state, &service),
             life: life_text(row.life).to_owned(),
             said: state.holders().get(&service).and_then(|row| said_out(row)),
+        }))
+    }
+
+    async fn take_over_source(
+        &self,
+        request: Request<v1::TakeOverSourceRequest>,
+    ) -> Result<Response<v1::TakeOverSourceResponse>, Status> {
+        let caller = self.0.admit(&request, Verb::OperationsRun, &request.get_ref().service)?;
+        let request = request.into_inner();
+        let (service, why) = (service_name("service", &request.service)?, reason(&request.reason)?);
+        let step =
+            if request.prepare { TakeoverStep::Prepare(why) } else { TakeoverStep::Begin(why) };
+        let command = Command::Role(service, RoleCommand::TakeOver { step: Box::new(step) });
+        let reply = self.0.write(caller, request.request, &command).await?;
+        Ok(Response::new(v1::TakeOverSourceResponse {
+            stamp: Some(self.0.stamp_at(reply.revision())),
         }))
     }
 

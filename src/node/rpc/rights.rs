@@ -31,6 +31,7 @@ pub fn verb_of(path: &str) -> Option<Verb> {
             | "AbortOperation"
             | "Pause"
             | "Resume"
+            | "TakeOverSource"
             | "BeginWork"
             | "EndWork"
             | "AcknowledgeFailover" => Verb::OperationsRun,

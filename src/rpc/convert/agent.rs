@@ -4,6 +4,7 @@ use regent_core::command::Request;
 use regent_core::cutover::{CutoverOrder, CutoverReport};
 use regent_core::id::{Incarnation, InstanceName, Revision, ServiceName};
 use regent_core::role::observe::Observation;
+use regent_core::role::outside::OutsideOrder;
 use regent_core::role::{AgentStart, HolderInstant, MachineBoot, Proof, StopInstant};
 use regent_core::site::{SiteOrder, SiteReport};
 use tonic::{Code, Status};
@@ -316,6 +317,11 @@ pub fn instruction_out(told: &Instruction, node: u64) -> v1::CoordinatorMessage 
         rest_ms: told.rest_ms,
         rpo_lifted: told.is_rpo_lifted,
         kept_down: told.is_kept_down,
+        outside: told.outside.map(|it| v1::OutsideOrder {
+            tag: it.tag,
+            begun: it.begun.map_or(0, |id| id.0),
+            taken: it.is_taken,
+        }),
         restore_history: history.map(|it| it.to_string()).unwrap_or_default(),
         restore_backup: told.cutover.as_ref().and_then(|it| it.backup.clone()).unwrap_or_default(),
         verify: told.verify.as_ref().map(verify::order_out),
@@ -415,6 +421,11 @@ fn instruction_in(told: v1::Instruction) -> Result<Instruction, Invalid> {
         rest_ms: told.rest_ms,
         is_rpo_lifted: told.rpo_lifted,
         is_kept_down: told.kept_down,
+        outside: told.outside.map(|it| OutsideOrder {
+            tag: it.tag,
+            begun: (it.begun > 0).then_some(Revision(it.begun)),
+            is_taken: it.taken,
+        }),
         verify: told.verify.map(verify::order_in).transpose()?,
         differs: Some(told.differs).filter(|it| !it.is_empty()),
         site: site

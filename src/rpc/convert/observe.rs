@@ -9,6 +9,7 @@ use regent_core::role::observe::{
     Canary, Discarded, Gauges, Guarded, MAX_RESTORE_WINDOWS, Observation, Probe, Receiver,
     Restorable, Run, Sender, Sight,
 };
+use regent_core::role::outside::SourceReport;
 use regent_core::time::WallMs;
 
 use super::Invalid;
@@ -16,6 +17,9 @@ use super::cluster::address;
 use super::common::{epoch_out, instance_name, text};
 use super::role::{bounded, epoch_or_none, number_in, number_out, position_in, position_out};
 use crate::pb::v1;
+
+/// An approval request names so many silent hosts of an outside primary.
+const MAX_SILENT: usize = 4;
 
 /// Text of PostgreSQL or of the system, made fit to be sent: an agent's own words must never make
 /// a node refuse what it says.
@@ -82,6 +86,7 @@ pub fn observation_out(seen: &Observation) -> v1::Observation {
         lowers: seen.lowers,
         struck: seen.struck.0,
         lacks_site_slot: seen.lacks_site_slot,
+        may_have_clients: seen.may_have_clients,
         restorable: seen.restorable.as_ref().map(restorable_out),
         discarded: seen.discarded.as_ref().map(discarded_out),
         rest_ms: seen.rest_ms,
@@ -89,7 +94,40 @@ pub fn observation_out(seen: &Observation) -> v1::Observation {
         least_free_bytes: seen.gauges.least_free_bytes,
         trial_age_ms: seen.gauges.trial_age_ms,
         bundle: seen.gauges.bundle,
+        source: seen.source.as_deref().map(source_out),
     }
+}
+
+fn source_out(it: &SourceReport) -> v1::SourceReport {
+    let short = |text: &String| clipped_to(text, MAX_DETAIL_BYTES);
+    v1::SourceReport {
+        probed_for: it.probed_for.map_or(0, |id| id.0),
+        age_ms: it.age_ms,
+        writable: it.writable.as_ref().map(short),
+        unclear: it.unclear.as_ref().map(short),
+        silent: it.silent.iter().take(MAX_SILENT).map(short).collect(),
+        tip: it.tip.as_ref().map(position_out),
+        behind_ms: it.behind_ms,
+        end: it.end.as_ref().map(position_out),
+        shut_down: it.is_shut_down,
+        passwords: it.passwords,
+    }
+}
+
+fn source_in(it: v1::SourceReport) -> Box<SourceReport> {
+    let short = |text: &String| clipped_to(text, MAX_DETAIL_BYTES);
+    Box::new(SourceReport {
+        probed_for: (it.probed_for > 0).then_some(Revision(it.probed_for)),
+        age_ms: it.age_ms,
+        writable: it.writable.as_ref().map(short),
+        unclear: it.unclear.as_ref().map(short),
+        silent: it.silent.iter().take(MAX_SILENT).map(short).collect(),
+        tip: it.tip.map(position_in),
+        behind_ms: it.behind_ms,
+        end: it.end.map(position_in),
+        is_shut_down: it.shut_down,
+        passwords: it.passwords,
+    })
 }
 
 /// The times to which a service can be restored, for the wire.
@@ -222,7 +260,9 @@ pub fn observation_in(seen: v1::Observation) -> Result<Observation, Invalid> {
         worked: Revision(seen.worked),
         lowers: seen.lowers,
         struck: Revision(seen.struck),
+        source: seen.source.map(source_in),
         lacks_site_slot: seen.lacks_site_slot,
+        may_have_clients: seen.may_have_clients,
         restorable: seen.restorable.map(restorable_in),
         discarded: seen.discarded.map(discarded_in).transpose()?,
         rest_ms: seen.rest_ms,

@@ -92,6 +92,20 @@ pub fn record_out(
     }
 }
 
+/// The takeover of a service that follows an outside primary, or has done so.
+pub fn outside_out(state: &State, service: &ServiceName) -> Option<v1::Outside> {
+    let row = state.annexes().get(service)?.outside.as_ref()?;
+    let (refused, refusal) =
+        row.refused.as_ref().map(|(id, why)| (id.0, why.to_string())).unwrap_or_default();
+    Some(v1::Outside {
+        taken: row.is_taken,
+        begun: row.begun.map_or(0, |id| id.0),
+        refused,
+        refusal,
+        approval: row.request.as_ref().map(|it| approval_out(&it.approval)),
+    })
+}
+
 /// An approval request, inside the operation that waits for it. A weaker policy has no operation, and gets
 /// the id of its request.
 pub fn request_out(state: &State, request: &ApprovalRequest<'_>) -> v1::Operation {
@@ -106,6 +120,17 @@ pub fn request_out(state: &State, request: &ApprovalRequest<'_>) -> v1::Operatio
             phase: row.stage.to_string(),
             over: !row.is_open(),
             ..Default::default()
+        }),
+        Subject::Source => state.annexes().get(service).and_then(|row| {
+            let stored = row.outside.as_ref()?.request.as_ref()?;
+            Some(v1::Operation {
+                id: asked.id.0,
+                by: stored.by.clone(),
+                reason: stored.reason.to_string(),
+                phase: Phase::Approval.into(),
+                over: !request.is_open,
+                ..Default::default()
+            })
         }),
         Subject::Policy => None,
     };
@@ -123,7 +148,7 @@ pub fn request_out(state: &State, request: &ApprovalRequest<'_>) -> v1::Operatio
     let mut row = of_family.unwrap_or_else(of_policy);
     (row.service, row.kind) = (service.to_string(), request.kind.to_owned());
     let approval = row.approval.get_or_insert_with(|| approval_out(asked));
-    if request.subject == Subject::Policy {
+    if request.candidate().is_none() {
         approval.candidate.clear();
     }
     row

@@ -195,6 +195,19 @@ fn observation() -> impl Strategy<Value = Observation> {
         worked: Revision(texts.3[1]),
         struck: Revision(texts.3[0]),
         lacks_site_slot: texts.3[0] % 2 == 0,
+        may_have_clients: texts.3[0] % 3 == 0,
+        source: (texts.3[0] % 5 == 0).then(|| {
+            Box::new(regent_core::role::outside::SourceReport {
+                probed_for: Some(Revision(7)),
+                writable: Some("old1:5432".to_owned()),
+                silent: vec!["old2:5432".to_owned()],
+                behind_ms: Some(3),
+                end: Some(Position::default()),
+                is_shut_down: true,
+                passwords: 9,
+                ..Default::default()
+            })
+        }),
         rest_ms: texts.3[1],
         gauges: Gauges {
             commit_us: Some(texts.3[2]),
@@ -307,6 +320,11 @@ fn from_coordinator() -> impl Strategy<Value = FromCoordinator> {
             expected: flags[3],
             is_rpo_lifted: flags[1],
             is_kept_down: flags[2],
+            outside: flags[1].then_some(regent_core::role::outside::OutsideOrder {
+                tag: u64::MAX,
+                begun: flags[0].then_some(Revision(7)),
+                is_taken: flags[2],
+            }),
             settings: flags[1].then(|| InstructedSettings {
                 parameters: [("work_mem".to_owned(), "4MB".to_owned())].into(),
                 access: flags[2].then(|| vec!["host all all all scram-sha-256".to_owned()]),

@@ -255,6 +255,7 @@ impl Field<'_> {
 fn lacks_table(message: &v1::Policy, key: &PolicyKey) -> bool {
     match key.name.split('.').next() {
         Some("check") => message.check.is_none(),
+        Some("follow") => message.follow.is_none(),
         Some("verify") => message.verify.is_none(),
         _ => false,
     }
@@ -303,6 +304,11 @@ fn field<'a>(it: &'a mut v1::Policy, key: &PolicyKey) -> Option<Field<'a>> {
         "check.database" => Text(&mut of(&mut it.check).database),
         "check.query" => Text(&mut of(&mut it.check).query),
         "check.timeout_ms" => MaybeNumber(&mut of(&mut it.check).timeout_ms),
+        "follow.hosts" => List(&mut of(&mut it.follow).hosts),
+        "follow.user" => Text(&mut of(&mut it.follow).user),
+        "follow.superuser" => Text(&mut of(&mut it.follow).superuser),
+        "follow.slot_prefix" => Text(&mut of(&mut it.follow).slot_prefix),
+        "follow.ca" => Text(&mut of(&mut it.follow).ca),
         "verify.every_ms" => Number(&mut of(&mut it.verify).every_ms),
         "verify.after_failover" => Flag(&mut of(&mut it.verify).after_failover),
         "verify.deep" => Flag(&mut of(&mut it.verify).deep),

@@ -105,6 +105,7 @@ of_wire! {
         Reinit = "reinit", Evacuation = "evacuation", Failback = "failback", Drill = "drill",
         Restore = "restore", Upgrade = "upgrade", Back = "back", Discard = "discard",
         HandOver = "hand-over", Takeover = "takeover", Verify = "verify", Policy = "policy",
+        SourceTakeover = "source-takeover",
     }
     /// The stages of operations of all kinds, and their three ends.
     Phase {

@@ -119,6 +119,9 @@ pub const PAUSE: Method<v1::PauseRequest, v1::PauseResponse> =
 /// `OperationService.Resume`.
 pub const RESUME: Method<v1::ResumeRequest, v1::ResumeResponse> =
     Method::new("/regent.v1.OperationService/Resume");
+/// `OperationService.TakeOverSource`.
+pub const TAKE_OVER_SOURCE: Method<v1::TakeOverSourceRequest, v1::TakeOverSourceResponse> =
+    Method::new("/regent.v1.OperationService/TakeOverSource");
 /// `OperationService.AcknowledgeFailover`.
 pub const ACKNOWLEDGE_FAILOVER: Method<v1::AcknowledgeFailoverRequest, v1::AcknowledgeFailoverResponse> =
     Method::new("/regent.v1.OperationService/AcknowledgeFailover");

@@ -715,6 +715,9 @@ pub struct Policy {
     /// The automatic failovers that wait for approval. Any value except never needs feature level 19.
     #[prost(enumeration = "policy::AskBefore", tag = "23")]
     pub ask_before_failover: i32,
+    /// Not set: the service follows no outside primary. Otherwise the policy needs feature level 19.
+    #[prost(message, optional, tag = "24")]
+    pub follow: ::core::option::Option<FollowPolicy>,
 }
 /// Nested message and enum types in `Policy`.
 pub mod policy {
@@ -1056,6 +1059,25 @@ pub mod policy {
             }
         }
     }
+}
+/// A primary that Regent does not manage. A new service follows it until its takeover.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FollowPolicy {
+    /// `host:port` of each server that may be that primary.
+    #[prost(string, repeated, tag = "1")]
+    pub hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The role that streams.
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    /// A superuser of the source, such as `postgres`.
+    #[prost(string, tag = "3")]
+    pub superuser: ::prost::alloc::string::String,
+    /// Empty: the instances have no slots at the source.
+    #[prost(string, tag = "4")]
+    pub slot_prefix: ::prost::alloc::string::String,
+    /// A file on each host. Empty: the source's certificate is not checked.
+    #[prost(string, tag = "5")]
+    pub ca: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VerifyPolicy {
@@ -2543,6 +2565,12 @@ pub struct Observation {
     /// The first eight bytes of the SHA-256 of the agent's bundle of authorities.
     #[prost(fixed64, optional, tag = "36")]
     pub bundle: ::core::option::Option<u64>,
+    /// Set while the instance follows an outside primary.
+    #[prost(message, optional, tag = "37")]
+    pub source: ::core::option::Option<SourceReport>,
+    /// True: the agent has just started beside a server that may have clients.
+    #[prost(bool, tag = "38")]
+    pub may_have_clients: bool,
 }
 /// Nested message and enum types in `Observation`.
 pub mod observation {
@@ -2594,6 +2622,39 @@ pub mod observation {
             }
         }
     }
+}
+/// What one agent knows of an outside primary.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SourceReport {
+    /// The takeover that had begun before the newest probe. 0: none.
+    #[prost(uint64, tag = "1")]
+    pub probed_for: u64,
+    #[prost(uint64, tag = "2")]
+    pub age_ms: u64,
+    /// A listed host that takes writes.
+    #[prost(string, optional, tag = "3")]
+    pub writable: ::core::option::Option<::prost::alloc::string::String>,
+    /// Why a listed host may take writes, although it has not said so.
+    #[prost(string, optional, tag = "4")]
+    pub unclear: ::core::option::Option<::prost::alloc::string::String>,
+    /// The listed hosts that neither answer nor refuse a connection.
+    #[prost(string, repeated, tag = "5")]
+    pub silent: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The furthest WAL that a listed host was seen to have.
+    #[prost(message, optional, tag = "6")]
+    pub tip: ::core::option::Option<Position>,
+    /// The copy has each commit of the source that is older than this.
+    #[prost(uint64, optional, tag = "7")]
+    pub behind_ms: ::core::option::Option<u64>,
+    /// The copy has left the source, and has replayed its WAL to this end.
+    #[prost(message, optional, tag = "8")]
+    pub end: ::core::option::Option<Position>,
+    /// True: the last record before that end is a shutdown checkpoint.
+    #[prost(bool, tag = "9")]
+    pub shut_down: bool,
+    /// A short checksum of the passwords that Regent's roles will get.
+    #[prost(uint32, tag = "10")]
+    pub passwords: u32,
 }
 /// The transactions that a rewind discards, whether or not their commits were acknowledged.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2901,6 +2962,20 @@ pub struct Instruction {
     /// A drill keeps this instance down.
     #[prost(bool, tag = "30")]
     pub kept_down: bool,
+    /// Set if the service follows an outside primary, or has taken over from one.
+    #[prost(message, optional, tag = "31")]
+    pub outside: ::core::option::Option<OutsideOrder>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OutsideOrder {
+    /// The takeover writes this into the database.
+    #[prost(fixed64, tag = "1")]
+    pub tag: u64,
+    /// The takeover that is under way. 0: none.
+    #[prost(uint64, tag = "2")]
+    pub begun: u64,
+    #[prost(bool, tag = "3")]
+    pub taken: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DrillFault {
@@ -6079,6 +6154,42 @@ pub struct ExplainResponse {
     /// True: the leader has a fence hook.
     #[prost(bool, tag = "9")]
     pub fence_hook: bool,
+    /// Set if the service follows an outside primary, or has taken over from one.
+    #[prost(message, optional, tag = "10")]
+    pub outside: ::core::option::Option<Outside>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Outside {
+    #[prost(bool, tag = "1")]
+    pub taken: bool,
+    /// The takeover that is under way. 0: none.
+    #[prost(uint64, tag = "2")]
+    pub begun: u64,
+    /// The newest takeover that was refused or denied, and why.
+    #[prost(uint64, tag = "3")]
+    pub refused: u64,
+    #[prost(string, tag = "4")]
+    pub refusal: ::prost::alloc::string::String,
+    /// The newest approval request.
+    #[prost(message, optional, tag = "5")]
+    pub approval: ::core::option::Option<Approval>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TakeOverSourceRequest {
+    #[prost(message, optional, tag = "1")]
+    pub request: ::core::option::Option<RequestId>,
+    #[prost(string, tag = "2")]
+    pub service: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
+    /// True: only open the approval request.
+    #[prost(bool, tag = "4")]
+    pub prepare: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TakeOverSourceResponse {
+    #[prost(message, optional, tag = "1")]
+    pub stamp: ::core::option::Option<Stamp>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LastRenewal {
@@ -7189,6 +7300,32 @@ pub mod operation_service_client {
                 .insert(GrpcMethod::new("regent.v1.OperationService", "Resume"));
             self.inner.unary(req, path, codec).await
         }
+        /// Begins the takeover from an outside primary. Its id is the revision of the stamp, and `Explain` shows
+        /// its outcome.
+        pub async fn take_over_source(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TakeOverSourceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TakeOverSourceResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::SmallCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/regent.v1.OperationService/TakeOverSource",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("regent.v1.OperationService", "TakeOverSource"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Ends the problems that a failover has left open: lost commits, and a waived fence. Needs feature level 19.
         pub async fn acknowledge_failover(
             &mut self,
@@ -7475,6 +7612,15 @@ pub mod operation_service_server {
             &self,
             request: tonic::Request<super::ResumeRequest>,
         ) -> std::result::Result<tonic::Response<super::ResumeResponse>, tonic::Status>;
+        /// Begins the takeover from an outside primary. Its id is the revision of the stamp, and `Explain` shows
+        /// its outcome.
+        async fn take_over_source(
+            &self,
+            request: tonic::Request<super::TakeOverSourceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TakeOverSourceResponse>,
+            tonic::Status,
+        >;
         /// Ends the problems that a failover has left open: lost commits, and a waived fence. Needs feature level 19.
         async fn acknowledge_failover(
             &self,
@@ -7705,6 +7851,10 @@ pub mod operation_service_server {
                     let (inner, messages) = (self.inner.clone(), resume_messages());
                     crate::unary::serve(grpc, req, inner, messages, |it, req| it.resume(req))
                 }
+                "/regent.v1.OperationService/TakeOverSource" => {
+                    let (inner, messages) = (self.inner.clone(), take_over_source_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.take_over_source(req))
+                }
                 "/regent.v1.OperationService/AcknowledgeFailover" => {
                     let (inner, messages) = (self.inner.clone(), acknowledge_failover_messages());
                     crate::unary::serve(grpc, req, inner, messages, |it, req| it.acknowledge_failover(req))
@@ -7814,6 +7964,10 @@ pub mod operation_service_server {
     }
     #[inline(never)]
     fn resume_messages() -> crate::unary::Messages<super::ResumeRequest, super::ResumeResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn take_over_source_messages() -> crate::unary::Messages<super::TakeOverSourceRequest, super::TakeOverSourceResponse> {
         crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
     }
     #[inline(never)]

@@ -130,7 +130,7 @@ async fn other_screens(cluster: &Cluster, rows: &[v1::Operation]) -> Outcome<Vec
     let mut screens = Vec::new();
     for (row, asked) in rows.iter().filter_map(|row| Some((row, row.approval.as_ref()?))) {
         let notes = match row.kind() {
-            OperationKind::Policy => Vec::new(),
+            OperationKind::Policy | OperationKind::SourceTakeover => Vec::new(),
             _ => database::newest(cluster, &row.service).await?.notes,
         };
         screens.push(question::plain_screen(row, asked, &notes));
@@ -210,7 +210,7 @@ fn listing(rows: &[v1::Operation]) -> String {
             if row.kind() == OperationKind::Policy { String::new() } else { row.id.to_string() },
             row.kind.clone(),
             approval.candidate.clone(),
-            if row.from.is_empty() {
+            if row.from.is_empty() && row.kind() != OperationKind::SourceTakeover {
                 String::new()
             } else {
                 question::loss_text(approval.loss.as_ref())
@@ -287,12 +287,11 @@ fn answered_so(context: &Context, id: u64, said_yes: bool, answered: &v1::Answer
     }
 }
 
-/// Whether a yes makes another primary. An older node sends no code, and asks nothing else.
+/// Whether a yes makes another primary after a fence. An older node sends no code, and asks nothing else.
 fn promotes(asked: &v1::Approval) -> bool {
-    asked
-        .question_reason
-        .as_ref()
-        .is_none_or(|it| !matches!(it.code.as_str(), "ask_cutover" | "ask_policy"))
+    asked.question_reason.as_ref().is_none_or(|it| {
+        !matches!(it.code.as_str(), "ask_cutover" | "ask_policy" | "ask_source_stopped")
+    })
 }
 
 async fn withdraw(context: &Context, cluster: &Cluster, args: VoteArgs) -> Outcome {

@@ -29,6 +29,7 @@ pub mod services;
 pub mod simulate;
 pub mod status;
 mod stop;
+pub mod takeover;
 pub mod verify;
 pub mod wait;
 pub mod windows;

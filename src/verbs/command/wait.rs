@@ -28,7 +28,7 @@ const TELL_EVERY: Duration = Duration::from_secs(2);
 #[command(after_help = "\
 All nodes must answer, follow one leader, and have caught up. Each named service must have a primary
 that takes writes, and no open operation. All its agents must have reported since this command
-began, and all its standbys must stream.
+began, and all its standbys must stream. A service that follows an outside primary needs no primary.
 
 With --can-stop the command waits for one thing only: that the service would take writes, and keep a whole
 copy, without that instance. It reserves nothing, so stop one instance at a time.
@@ -161,7 +161,8 @@ fn of_service(service: &str, answer: &v1::ExplainResponse, waited: Duration) -> 
     let mut missing: Vec<_> = instances
         .filter_map(|it| Some(format!("{service}/{} {}", it.instance, lack(it, &role, waited)?)))
         .collect();
-    if !role.holder_live || !role.routes_open {
+    let follows = answer.outside.as_ref().is_some_and(|it| !it.taken && it.begun == 0);
+    if !follows && (!role.holder_live || !role.routes_open) {
         missing.push(format!("{service} has no primary that takes writes"));
     } else if role.set.is_some() && (role.unprotected || !role.covered) {
         missing.push(format!("the standbys of {service} do not protect all commits yet"));
@@ -187,7 +188,9 @@ fn lack(view: &v1::InstanceView, role: &v1::Role, waited: Duration) -> Option<St
             seen.conditions.iter().any(|it| it.kind() == Some(ConditionKind::ReplayDelayed));
         (seen.run() == Run::Standby && (streams || waits), "does not stream")
     };
-    let said = [&seen.problem, &seen.doing].into_iter().find(|it| !it.is_empty());
+    let source = seen.conditions.iter().filter(|it| it.kind() == Some(ConditionKind::SourceFault));
+    let said =
+        source.map(|it| &it.detail).chain([&seen.problem, &seen.doing]).find(|it| !it.is_empty());
     (!works).then(|| said.map_or(lack.to_owned(), |said| format!("{lack} ({said})")))
 }
 

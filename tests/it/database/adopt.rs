@@ -37,7 +37,7 @@ impl<'g> Plain<'g> {
         command.args(words).current_dir(&self.home).output().unwrap()
     }
 
-    fn done(&self, program: &str, words: &[&str]) {
+    pub fn done(&self, program: &str, words: &[&str]) {
         let out = self.run(program, words);
         assert!(out.status.success(), "{program}: {}", String::from_utf8_lossy(&out.stderr));
     }
@@ -50,7 +50,7 @@ impl<'g> Plain<'g> {
         self.done("pg_ctl", &words);
     }
 
-    fn append(&self, file: &str, lines: &str) {
+    pub fn append(&self, file: &str, lines: &str) {
         let path = self.data.join(file);
         let before = std::fs::read_to_string(&path).unwrap();
         std::fs::write(&path, format!("{before}\n{lines}\n")).unwrap();
@@ -91,7 +91,7 @@ fn lines(value: &serde_json::Value) -> String {
     serde_json::to_string(value).unwrap()
 }
 
-fn give(ground: &Ground, path: &Path) {
+pub fn give(ground: &Ground, path: &Path) {
     if let Some(owner) = &ground.owner {
         std::os::unix::fs::chown(path, Some(owner.uid), Some(owner.gid)).unwrap();
     }

@@ -45,6 +45,7 @@ mod drills;
 pub mod envoy;
 mod fencer;
 mod fetch;
+mod follow;
 mod freeze;
 mod hand;
 mod handover;

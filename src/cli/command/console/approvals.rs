@@ -76,7 +76,9 @@ pub async fn request(source: Source, service: &str, id: u64) -> Outcome<Value> {
     if role::is_role_change(row) {
         seen = explanation::ask(cluster, service).await?;
         notes = question::parts(asked).0;
-    } else if !promotes(row) && row.kind() != OperationKind::Policy {
+    } else if !promotes(row)
+        && !matches!(row.kind(), OperationKind::Policy | OperationKind::SourceTakeover)
+    {
         notes = database::newest(cluster, service).await?.notes;
     }
     let terms = asked.terms.clone().unwrap_or_default();
@@ -151,6 +153,12 @@ pub fn offers(row: &v1::Operation, asked: &v1::Approval, expects_proof: bool) ->
             "The change weakens or alters a setting that approvers guard.",
             "The declaration stays as it is.",
             "The change needs a new request.",
+        ],
+        () if row.kind() == OperationKind::SourceTakeover => [
+            "A takeover may promote a copy.",
+            "If a server of the source takes writes again, there are two primaries.",
+            "The service goes on following.",
+            "A takeover needs a new request.",
         ],
         () if !promotes(row) => [
             "The operation continues.",

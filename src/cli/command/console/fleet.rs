@@ -74,16 +74,19 @@ impl Fleet {
     pub fn totals(&self) -> Value {
         let with = |writes| self.services.iter().filter(move |it| it.writes() == Some(writes));
         let (ok, down) = (with(Writes::Ok).count(), with(Writes::Down).count());
+        let follow = with(Writes::Follows).count();
+        let worst =
+            self.services.iter().find(|it| !it.writes().is_some_and(Writes::is_as_declared));
         json!({
             "services": self.services.len(),
             "ok": ok,
             "down": down,
-            "unknown": self.services.len() - ok - down,
+            "unknown": self.services.len() - ok - down - follow,
             "warnings": with(Writes::Ok).filter(|it| it.severity() != Some(Severity::Ok)).count(),
             "problems": self.open_problems().len(),
             "at_risk": self.at_risk().map(summary),
             "approvals": self.requests.as_ref().ok().map(Vec::len),
-            "worst": self.services.iter().find(|it| it.writes() != Some(Writes::Ok)).map(summary),
+            "worst": worst.map(summary),
         })
     }
 

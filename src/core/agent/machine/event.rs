@@ -3,10 +3,12 @@
 use super::StepId;
 use crate::agent::Done;
 use crate::agent::messages::Instruction;
+use crate::agent::outside::SourceLook;
 use crate::agent::streams::Stream;
 use crate::agent::{Feeling, Found, Lowered, Seen};
 use crate::cutover::{Said, Stage};
 use crate::id::{InstanceName, Revision, SessionId};
+use crate::role::Position;
 use crate::role::Proof;
 use crate::role::condition::ConditionKind;
 use crate::site::Fact;
@@ -106,6 +108,10 @@ pub enum Sense {
     },
     /// The server did not answer that query, for this reason.
     Unseen(String),
+    /// The hosts of an outside primary were probed, or this host can have no copy of it.
+    Source(Result<SourceLook, String>),
+    /// Whether the record before this end of the copy's WAL is a shutdown checkpoint.
+    LastRecord(Position, bool),
     /// A login worked.
     LoggedIn {
         /// Its duration.

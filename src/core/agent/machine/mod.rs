@@ -20,6 +20,7 @@
 //! | `work` | when a step begins, is aborted, or is tried again |
 //! | `senses` | the consequences of probes, and of the fencer's news |
 //! | `halt` | cutovers, and the shutdown of the host |
+//! | `outside` | the host of an outside primary that the instance follows |
 //! | `tempo` | when the agent rests, and when it wakes |
 //! | `outbox` | asks, observations, the page for health checks, the next turn |
 
@@ -30,6 +31,7 @@ mod halt;
 mod notes;
 mod orders;
 mod outbox;
+mod outside;
 mod promises;
 mod rights;
 mod senses;
@@ -87,6 +89,7 @@ pub struct Machine {
     rhythm: tempo::Rhythm,
     cutover: halt::Cutover,
     drill: orders::Drill,
+    outside: outside::Outside,
     foreign_streams: super::streams::ForeignStreams,
     /// Of the present call.
     facts: Facts,
@@ -115,6 +118,7 @@ impl Machine {
             rhythm: tempo::Rhythm::default(),
             cutover: halt::Cutover::default(),
             drill: orders::Drill::default(),
+            outside: outside::Outside::default(),
             foreign_streams: Default::default(),
             facts,
             effects: Vec::new(),
@@ -181,6 +185,7 @@ impl Machine {
         self.end_cut();
         self.judge_lag();
         self.rename_streams();
+        self.judge_source();
         self.begin_steps();
         if self.is_storing() {
             return;

@@ -10,7 +10,7 @@ use crate::id::{Epoch, Revision, SessionId};
 use crate::mutant::{Mutant, leaves_out};
 use crate::role::observe::Run;
 use crate::role::{Order, Proof};
-use crate::spec::LoweredSync;
+use crate::spec::{Follow, LoweredSync};
 use crate::time::{Micros, Reading};
 
 /// An instance that is down waits so long for its upstream's promotion. It must not wait longer, because it
@@ -153,6 +153,13 @@ impl Machine {
         view.is_site = told.site.is_some();
         view.addresses =
             told.spec.instances.iter().map(|one| (one.address.clone(), one.name.clone())).collect();
+        view.addresses.extend(told.follows().into_iter().flat_map(Follow::named));
+        // The stream takes another login or another slot.
+        let was = self.instruction.as_ref().and_then(|was| was.follows());
+        if was.zip(told.follows()).is_some_and(|(was, now)| was != now) {
+            self.local.renamed(true, false);
+            self.outside.clone_count = 0;
+        }
     }
 
     /// A fault in the first instruction is not caused: an earlier start of the agent may have done that.

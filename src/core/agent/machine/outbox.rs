@@ -230,6 +230,7 @@ impl Machine {
         }
         let mut seen = self.local.observation(&self.view, &self.book, now);
         (seen.struck, seen.guard) = (self.drill.struck, self.facts.fencer.guard);
+        seen.source = self.source_report().map(Box::new);
         if let Some(text) = self.foreign_streams.tampered(now).filter(|_| seen.tampered.is_empty())
         {
             text.clone_into(&mut seen.tampered);

@@ -30,6 +30,11 @@ impl Machine {
             }
             Sense::Unseen(_) | Sense::LoggedIn { .. } | Sense::LoginFailed { .. } => {}
             Sense::Committed { sent, set, has_returned } => self.committed(sent, set, has_returned),
+            Sense::Source(look) => self.source_probed(look),
+            Sense::LastRecord(end, is_shut_down) => {
+                self.outside.source.last_record = Some((end, is_shut_down));
+                self.outbox.hurry();
+            }
             Sense::Nudged(sent) => self.nudged(sent),
             Sense::Checkpointed(operation) => {
                 if self.local.checkpointed(operation, now) {

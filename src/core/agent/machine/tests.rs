@@ -62,6 +62,7 @@ fn told(revision: u64, order: Order) -> Box<Instruction> {
         rest_ms: 0,
         is_rpo_lifted: false,
         is_kept_down: false,
+        outside: None,
     })
 }
 

@@ -5,7 +5,7 @@ use super::{Effect, Job, Machine, Notice, StepId, StepInput, TRY_AGAIN, Topic};
 use crate::agent::Done;
 use crate::agent::messages::Ask;
 use crate::agent::streams::StreamNames;
-use crate::agent::{Found, Step, next};
+use crate::agent::{Aim, Found, Step, next};
 use crate::id::{Epoch, InstanceName, Revision};
 use crate::mutant::{Mutant, leaves_out};
 use crate::role::condition::ConditionKind;
@@ -69,8 +69,8 @@ impl Work {
 
 impl Machine {
     pub(super) fn begin_steps(&mut self) {
-        self.view.upstream_answers =
-            self.facts.upstream_answered_ms.is_some_and(|ms| ms < ANSWERS_WITHIN_MS);
+        self.view.upstream_answers = matches!(self.view.aim, Aim::Follow(_))
+            || self.facts.upstream_answered_ms.is_some_and(|ms| ms < ANSWERS_WITHIN_MS);
         for _ in 0..MAX_STEPS {
             if !self.work.is_idle() || !self.has_come(self.work.not_before) {
                 return;
@@ -208,6 +208,11 @@ impl Machine {
             self.set_condition(ConditionKind::StartsFail, None);
         }
         self.local.apply(done);
+        if step.rebuilds() && self.view.aim != Aim::None {
+            // A takeover needs the copy's identity in the log.
+            self.outbox.has_said_end = false;
+            self.outside.clone_count += 1;
+        }
         self.local.has_worked(&step, self.work.order);
         if step.ends() && !leaves_out(Mutant::RenewalAfterStop) {
             self.renounce();

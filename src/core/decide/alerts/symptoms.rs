@@ -126,7 +126,8 @@ impl<'a> Survey<'a> {
         summary: &ServiceSummary,
         active: &BTreeSet<&Symptom>,
     ) {
-        let Some(cause) = summary.problems.first().filter(|_| summary.writes != Writes::Ok) else {
+        let Some(cause) = summary.problems.first().filter(|_| !summary.writes.is_as_declared())
+        else {
             return;
         };
         let (name, why) = (&spec.name, &cause.what);
@@ -156,7 +157,7 @@ impl<'a> Survey<'a> {
         let (name, kinds) =
             (summary.service.as_str(), [Unprotected, ClientsRefused, Backup, Degraded]);
         // An outage has its own alert, and hides the reports that the others rest on.
-        if summary.writes != Writes::Ok {
+        if !summary.writes.is_as_declared() {
             let own = active.iter().filter(|it| it.subject == name && kinds.contains(&it.kind));
             return self.unknown.extend(own.map(|it| (*it).clone()));
         }

@@ -31,6 +31,7 @@ pub(super) fn failover(
     };
     let writes = match summary.writes {
         Writes::Ok => "takes writes",
+        Writes::Follows => "follows an outside primary",
         Writes::Down => "takes no writes",
         Writes::Unknown => "may take no writes",
     };

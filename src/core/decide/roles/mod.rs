@@ -8,6 +8,7 @@
 //!
 //! ```text
 //! no holder ── all reported ──> GrantFirst
+//!           └─ it follows an outside primary ── a takeover has begun ──> TakeOver
 //! holder, no fence ── verdict, candidates, policy ──> OpenFence(failover)
 //!                  └─ the same during a freeze, or if the policy asks ──> HoldBack, AskFirst
 //!                  └─ streams ───────> ChangeSet
@@ -38,6 +39,7 @@ mod impaired;
 mod last_copy;
 mod leave;
 mod out;
+mod outside;
 mod plan;
 mod promotion;
 mod rehearsal;
@@ -151,6 +153,8 @@ struct Memory {
     unheard: Option<Reading>,
     /// When this leader first saw its routes closed.
     drain: Option<(Revision, Reading)>,
+    /// When this leader first saw the takeover from an outside primary.
+    takeover: Option<(Revision, Reading)>,
     upkeep: upkeep::Memory,
     /// When this leader first saw the last renewal of the primary.
     renewal: Option<(crate::command::Lapsed, Reading)>,
@@ -373,7 +377,7 @@ impl Look<'_> {
             return over;
         }
         if self.role.holder.is_none() || self.is_of_another_life() {
-            return self.first();
+            return self.outside().unwrap_or_else(|| self.first());
         }
         let steps: [fn(&mut Self) -> Action; 7] = [
             |look| look.watch(),

@@ -25,6 +25,7 @@ mod moves;
 mod mutants;
 mod operations;
 mod outs;
+mod outside;
 mod permits;
 mod plans;
 mod problems;

@@ -66,6 +66,8 @@ codes! {
     RoleChangeWaits "role_change_waits" Warning Some(Alert::Degraded);
     ProposalRefused "proposal_refused" Warning Some(Alert::Degraded);
     WorkWaits "work_waits" Warning Some(Alert::Degraded);
+    FollowsSource "follows_source" Ok None;
+    PassfilesDiffer "passfiles_differ" Warning Some(Alert::Degraded);
     Drill "drill_runs" Ok None;
     ServiceQuarantined "service_quarantined" Critical Some(Alert::Degraded);
     Paused "paused" Warning Some(Alert::Degraded);

@@ -6,6 +6,7 @@ use crate::id::InstanceName;
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::observe::Observation;
+use crate::role::outside::SourceReport;
 use crate::spec::{InstanceSpec, ServiceSpec};
 use crate::state::role::row::{Operation, ServiceRole};
 use crate::state::service::Service;
@@ -47,6 +48,12 @@ impl<'a> Evidence<'a> {
         let row = self.role?.instances.get(instance).filter(|_| self.report(instance).is_none())?;
         let why = row.quarantined.as_ref()?;
         Some(reason!(health_instance_quarantined, instance, why))
+    }
+
+    /// The reports about the outside primary that the service follows.
+    pub fn sources(&self) -> impl Iterator<Item = (&'a Fact, &'a SourceReport)> {
+        let facts = self.spec.instances.iter().filter_map(|it| self.fact(&it.name));
+        facts.filter_map(|fact| Some((fact, fact.observation.source.as_deref()?)))
     }
 
     pub fn ago(&self, ms: u64) -> WallMs {

@@ -79,7 +79,7 @@ struct Period {
 
 impl Memory {
     fn period_with(&self, writes: Writes, evidence: &Evidence<'_>) -> Period {
-        let (is_ok, now) = (writes == Writes::Ok, evidence.view.wall);
+        let (is_ok, now) = (writes.is_as_declared(), evidence.view.wall);
         match self.period {
             Some(period) if period.is_ok == is_ok => period,
             before if is_ok => Period { is_ok, since: now, is_exact: before.is_some() },
@@ -104,7 +104,7 @@ impl Summaries {
             let evidence = Evidence::new(view, service, self.has_heard_all);
             let memory = self.services.entry(service.spec.name.clone()).or_default();
             let (writes, _) = evidence.writes();
-            if writes == Writes::Ok || self.has_heard_all {
+            if writes.is_as_declared() || self.has_heard_all {
                 memory.period = Some(memory.period_with(writes, &evidence));
             }
             if let (Writes::Ok, Some(age_ms)) = (writes, evidence.well_age_ms()) {

@@ -76,10 +76,18 @@ impl Evidence<'_> {
         found.extend(self.operations(summary.writes, open));
         found.extend(self.protection(summary));
         let refused = self.refused_agents(open);
-        if self.has_heard_all && summary.primary.is_some() {
+        if self.has_heard_all && (summary.primary.is_some() || summary.writes == Writes::Follows) {
             found.extend(self.standbys(summary, &refused));
         }
         found.extend(refused);
+        let passwords = Vec::from_iter(self.sources().map(|(_, it)| it.passwords));
+        if passwords.windows(2).any(|two| two[0] != two[1]) {
+            found.push(Problem::new(
+                Code::PassfilesDiffer,
+                reason!(passfiles_differ),
+                Reason::NONE,
+            ));
+        }
         found.extend(self.conditions(summary));
         found.extend(self.backups(summary));
         found.extend(self.margins(&open.last_drills));
@@ -211,8 +219,11 @@ impl Evidence<'_> {
             };
             let next = reason!(next_approvals_show, service = request.service);
             let mut problem = Problem::new(Code::ApprovalWaits, what, next);
-            let promotes = matches!(request.subject, Subject::RoleChange(_) | Subject::Takeover);
-            if promotes && writes != Writes::Ok {
+            let promotes = matches!(
+                request.subject,
+                Subject::RoleChange(_) | Subject::Takeover | Subject::Source
+            );
+            if promotes && !writes.is_as_declared() {
                 problem.severity = Severity::Critical;
             }
             found.push(Problem { operation: Some(request.id()), ..problem });
@@ -364,7 +375,7 @@ impl Evidence<'_> {
                 (InstanceState::Streaming, _) if bytes >= LAGGING_BYTES => lagging.push(instance),
                 (InstanceState::Streaming | InstanceState::Delayed, _) => {}
                 // That follows from the outage.
-                (InstanceState::Runs(Run::Standby), _) if summary.writes != Writes::Ok => {}
+                (InstanceState::Runs(Run::Standby), _) if !summary.writes.is_as_declared() => {}
                 (state, _) => idle
                     .push((instance, reason!(health_instance, instance, state = state.as_str()))),
             }

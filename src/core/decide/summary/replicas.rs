@@ -15,7 +15,7 @@ use crate::role::{Lsn, Position, SyncSet};
 use crate::spec::{InstanceSpec, Mode};
 use crate::state::permits::Answer;
 use crate::state::role::judge::Case;
-use crate::time::Reading;
+use crate::time::{Micros, Reading};
 
 /// Twice the time for which a query may hold up replay by PostgreSQL's default.
 const REPLAY_STUCK_MS: u64 = 60_000;
@@ -55,23 +55,31 @@ impl Evidence<'_> {
     }
 
     pub fn sample_wal(&self, history: &mut WalHistory) {
-        let (Some(role), Some(holder)) = (self.role, self.holder()) else { return };
+        let Some(role) = self.role else { return };
         history.keep_only(role.epoch);
-        let fact = self.fact(&holder.name).filter(|it| it.observation.run == Run::Primary);
-        let Some((fact, position)) = fact.and_then(|it| Some((it, it.observation.position?)))
+        let fact = self.holder().and_then(|it| self.fact(&it.name));
+        let fact = fact.filter(|it| it.observation.run == Run::Primary);
+        let of_source = self
+            .sources()
+            .filter(|(_, it)| it.writable.is_some())
+            .filter_map(|(fact, it)| Some((it.tip?, fact.heard.minus(Micros::from_ms(it.age_ms)))));
+        let own = fact.and_then(|it| Some((it.observation.position?, it.heard)));
+        let Some((position, at)) =
+            own.or(of_source.max_by_key(|(it, at)| (it.in_source(), at.boottime_us)))
         else {
             return;
         };
         // The standby's own report is the older one, and is all that is left when the primary dies.
         let own = |it: &InstanceSpec| self.report(&it.name).and_then(|seen| seen.position);
         let ends = self.spec.instances.iter().map(|it| own(it).map_or(Lsn(0), |at| at.end));
-        history.add(position.end, fact.heard, ends.min().unwrap_or_default());
+        history.add(position.end, at, ends.min().unwrap_or_default());
     }
 
     pub fn instances(&self, history: &WalHistory) -> Vec<InstanceSummary> {
         let set = self.role.and_then(|role| role.set.as_ref());
         // A primary may have written after its last report.
-        let is_gone = self.primary_report().is_none_or(|seen| seen.run != Run::Primary);
+        let is_gone = self.primary_report().is_none_or(|seen| seen.run != Run::Primary)
+            && self.sources().all(|(_, it)| it.writable.is_none());
         let or_more = |lag: Lag| Lag { is_lower_bound: lag.is_lower_bound || is_gone, ..lag };
         let lag_of = |at| history.lag_of(at).or_else(|| self.lag_by_log(at));
         let health = Health::of(self.view, &self.spec.name);
@@ -180,7 +188,7 @@ impl Evidence<'_> {
         let streams = seen.receiver.as_ref().is_some_and(|it| {
             let is_of_primary =
                 self.holder().is_some_and(|one| it.from.as_ref() == Some(&one.name));
-            is_of_primary && it.streams && it.silent_ms < SILENT_MS
+            (is_of_primary || seen.source.is_some()) && it.streams && it.silent_ms < SILENT_MS
         });
         match seen.run {
             Run::Rebuilding => InstanceState::Runs(Run::Rebuilding),

@@ -58,9 +58,18 @@ pub enum Writes {
     Down,
     /// There is no evidence either way.
     Unknown,
+    /// The service follows an outside primary, and takes no writes by design.
+    Follows,
 }
 
-worded!(Writes { Ok = "ok", Down = "down", Unknown = "unknown" });
+worded!(Writes { Ok = "ok", Down = "down", Unknown = "unknown", Follows = "follows" });
+
+impl Writes {
+    /// Whether the service does what it is declared for.
+    pub const fn is_as_declared(self) -> bool {
+        matches!(self, Self::Ok | Self::Follows)
+    }
+}
 
 /// One thing that an operator should know.
 #[derive(Clone, Debug, PartialEq, Eq)]

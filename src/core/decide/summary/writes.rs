@@ -41,6 +41,9 @@ fn unknown(what: Reason, next: Reason) -> Answer {
 impl Evidence<'_> {
     /// The answer, with its cause unless it is yes.
     pub fn writes(&self) -> Answer {
+        if let Some(answer) = self.following() {
+            return answer;
+        }
         let (writes, cause) = self.by_reports();
         let quarantine = self.holder().and_then(|it| self.silent_quarantine(&it.name));
         let service = &self.spec.name;
@@ -58,6 +61,19 @@ impl Evidence<'_> {
             (None, None) => cause,
         });
         (writes, cause)
+    }
+
+    /// A takeover that has begun follows a stop of the source, so clients wait for it.
+    fn following(&self) -> Option<Answer> {
+        let service = &self.spec.name;
+        if self.view.state.following(service)?.begun.is_some() {
+            return Some(down(reason!(health_takeover), reason!(next_explain, service)));
+        }
+        let what = match self.sources().find_map(|(_, it)| it.writable.as_ref()) {
+            Some(host) => reason!(health_follows, host),
+            None => reason!(health_follows_none),
+        };
+        Some((Writes::Follows, Some(Problem::new(Code::FollowsSource, what, Reason::NONE))))
     }
 
     fn by_reports(&self) -> Answer {
@@ -188,6 +204,9 @@ impl Evidence<'_> {
                 down(what, reason!(next_lift_rpo, service = self.spec.name))
             }
             Some(what) => down(what, next),
+            None if !is_open && role.routes_open && seen.may_have_clients => {
+                unknown(reason!(health_agent_resumes, primary), Reason::NONE)
+            }
             None if !is_open => down(reason!(health_closed, primary), next),
             None => match seen.conditions.iter().find(|it| it.is_of_own_commit()) {
                 Some(lock) => unknown(super::problems::condition(primary, lock), Reason::NONE),

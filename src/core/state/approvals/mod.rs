@@ -32,6 +32,8 @@ pub enum Subject {
     Cutover(Revision),
     /// A weaker policy.
     Policy,
+    /// The takeover from an outside primary. It has the id of the request.
+    Source,
 }
 
 /// An approval request, and what it belongs to.
@@ -58,6 +60,22 @@ impl State {
             .chain(self.of_takeovers())
             .chain(self.of_cutovers())
             .chain(self.of_policies())
+            .chain(self.of_sources())
+    }
+
+    fn of_sources(&self) -> impl Iterator<Item = ApprovalRequest<'_>> {
+        self.annexes().iter().filter_map(|(service, row)| {
+            let asked = &row.outside.as_ref()?.request.as_ref()?.approval;
+            let rules = &self.services().get(service)?.spec.policy.approvals;
+            Some(ApprovalRequest {
+                service,
+                subject: Subject::Source,
+                kind: "source-takeover",
+                from: None,
+                approval: Cow::Borrowed(asked),
+                is_open: asked.answer.is_none() && asked.why_stale(rules, self.at).is_none(),
+            })
+        })
     }
 
     fn of_role_changes(&self) -> impl Iterator<Item = ApprovalRequest<'_>> {
@@ -150,12 +168,22 @@ pub(super) fn run(
     } else if rows.allowances().get(name).and_then(|row| row.approval.as_deref()).is_some_and(is_it)
     {
         allowance::vote(draft, name, id, say, &reason)
+    } else if role::outside::asks(rows, name, id) {
+        role::outside::vote(draft, name, say, &reason)
     } else {
         role::vote::cast(draft, name, id, say, reason)
     }
 }
 
 impl ApprovalRequest<'_> {
+    /// The instance that a yes would make primary; `None`: the request names none.
+    pub fn candidate(&self) -> Option<&str> {
+        let has_loss = self.approval.terms.as_ref().is_some_and(|it| it.least.is_some());
+        let names_one =
+            self.subject != Subject::Policy && (self.subject != Subject::Source || has_loss);
+        names_one.then_some(self.approval.candidate.as_str())
+    }
+
     /// The number by which alerts know it. A role change may ask again with other figures, and keeps it.
     pub fn id(&self) -> Revision {
         match self.subject {

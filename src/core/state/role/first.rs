@@ -15,9 +15,9 @@ use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::{CompleteProof, DataIdentity, OutProof, SyncSet};
 use crate::spec::{Mode, ServiceSpec};
-use crate::state::cutover;
 use crate::state::journal::Draft;
 use crate::state::service::{Life, Service};
+use crate::state::{annex, cutover};
 
 pub(super) fn grant(
     draft: &mut Draft<'_>,
@@ -33,6 +33,10 @@ pub(super) fn grant(
         return Err(Rejection::AlreadyExists { what, name, revision: role.epoch.revision });
     }
     electable(&service.spec, &role, &candidate).map_err(|why| rule(RoleRule::NotFree, why))?;
+    // O2.
+    if draft.rows().following(name).is_some() && !role.has_led(&candidate) {
+        return Err(rule(RoleRule::NotAdopted, reason!(needs_takeover, service = name)));
+    }
     let own = judge(draft, &service.spec, &role, &candidate)
         .map_err(|why| rule(RoleRule::NotAdopted, why))?;
     let fit = |(other, row): (&InstanceName, &InstanceRow)| {
@@ -75,6 +79,7 @@ pub(super) fn establish(
         role.set = Some(set);
     }
     grant::take_role(draft, name, role, candidate);
+    annex::end_following(draft, name);
     let (life, changed) = (Life::Established, draft.revision);
     draft.set_service(name, Some(Service { life, changed, ..service.clone() }));
 }

@@ -14,6 +14,7 @@
 //!   pause; `replace` a host that is lost; `last_copy` the way back from quarantine.
 //! - [`question`] what people are asked, `vote` their answers; [`out`] the proofs by time and by a hook;
 //!   `witnesses` those by the promises of a renewal.
+//! - `outside` a service that follows an outside primary, and its takeover; [`source`] its row.
 //! - [`owed`] what a grant leaves open until its holder has covered its set.
 //! - [`holder`] what the holder's last renewal said, and the policies it has not taken up.
 //! - `life` what the rest of the state does to roles: sessions end, services change, a new life of
@@ -33,6 +34,7 @@ pub(super) mod life;
 mod loss;
 mod operation;
 pub mod out;
+pub(super) mod outside;
 pub mod owed;
 pub mod plan;
 pub mod question;
@@ -40,6 +42,7 @@ mod receipt;
 mod replace;
 pub mod row;
 mod set;
+pub mod source;
 mod start;
 pub(super) mod vote;
 mod witnesses;
@@ -80,6 +83,7 @@ pub(super) fn run(
             annex::aim_at(draft, name, region);
             Ok(reply)
         }
+        RoleCommand::TakeOver { step } => outside::run(draft, name, *step),
         RoleCommand::GrantFirst { candidate } => first::grant(draft, name, candidate),
         RoleCommand::PlanSwitchover { to, seen, reason } => {
             plan::open(draft, name, FenceKind::Switchover { to }, seen, reason)
@@ -197,7 +201,10 @@ pub(in crate::state) fn load_held(
 ) -> Result<(Arc<Service>, ServiceRole, InstanceName), Rejection> {
     let (service, role) = load(draft, name)?;
     let Some(holder) = role.holder.clone() else {
-        let why = reason!(needs_first_grant, service = name);
+        let why = match draft.rows().following(name) {
+            Some(_) => reason!(needs_takeover, service = name),
+            None => reason!(needs_first_grant, service = name),
+        };
         return Err(rule(RoleRule::NotAdopted, why));
     };
     same_epoch(&role, seen)?;

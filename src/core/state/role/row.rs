@@ -355,6 +355,13 @@ impl ServiceRole {
         told.chain(starts).map(|position| position.timeline).fold(self.timeline, u32::max)
     }
 
+    /// Whether the data of an instance is that of a primary under Regent. A restored log may not know of
+    /// its grant.
+    pub fn has_led(&self, instance: &InstanceName) -> bool {
+        let data = self.instances.get(instance).and_then(|row| row.data);
+        data.is_some_and(|it| it.out_of_recovery && it.epoch != Epoch::NONE)
+    }
+
     /// Whether an instance is counted in a set that is not covered yet.
     pub fn counts(&self, instance: &InstanceName) -> bool {
         self.ack_sets.iter().chain(&self.uncovered_sets).any(|set| set.members.contains(instance))

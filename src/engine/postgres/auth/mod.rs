@@ -11,3 +11,4 @@ pub(crate) mod rule_files;
 pub(super) mod scram;
 pub(super) mod served_certificate;
 pub(super) mod ssl;
+pub(super) mod unchecked;

@@ -36,13 +36,25 @@ fn not_overwritten(path: &Path, why: &str) -> DiskError {
 fn write(path: &Path, secrets: &Secrets, owner: Owner) -> Result<(), DiskError> {
     let roles =
         [(AGENT, &secrets.agent), (REPLICATION, &secrets.replication), (REWIND, &secrets.rewind)];
-    let mut text = String::new();
-    for (role, secret) in roles {
-        let word = secret.0.replace('\\', "\\\\").replace(':', "\\:");
-        text += &format!("*:*:*:{role}:{word}\n");
-    }
+    let text = String::from_iter(roles.map(|(role, secret)| line(role, secret)));
     durable::make_dir(durable::parent(path), owner)?;
     durable::write(path, &text, owner)
+}
+
+/// Writes the password of another role, in the place of its former one.
+pub(crate) fn set(path: &Path, role: &str, secret: &Secret, owner: Owner) -> Result<(), DiskError> {
+    let was = durable::read(path)?.unwrap_or_default();
+    let others = was.lines().filter(|line| split(line).get(3).is_none_or(|user| user != role));
+    durable::write(
+        path,
+        &(String::from_iter(others.map(|it| format!("{it}\n"))) + &line(role, secret)),
+        owner,
+    )
+}
+
+fn line(role: &str, secret: &Secret) -> String {
+    let [role, word] = [role, &secret.0].map(|it| it.replace('\\', "\\\\").replace(':', "\\:"));
+    format!("*:*:*:{role}:{word}\n")
 }
 
 /// The passwords of Regent's roles.

@@ -18,6 +18,7 @@ impl Purpose {
             Self::Upgrade => " # for an upgrade by Regent",
             Self::Repair => " # for a repair by an operator",
             Self::Agent => " # for one login of the agent",
+            Self::Copy => " # for the agent, until the takeover",
         }
     }
 }
@@ -67,6 +68,15 @@ fn without(purpose: Purpose, text: &str) -> String {
     kept.map(|line| format!("{line}\n")).collect()
 }
 
+fn peer_rule(purpose: Purpose, user: &str) -> String {
+    format!("local all {} peer map=regent{}\n", name(user), purpose.mark())
+}
+
+/// Keeps the rule of [`admit`] in the lists that a new start of the agent writes.
+pub(crate) fn remember(options: &Options, purpose: Purpose, user: &str) {
+    options.shared.admitted.lock().insert(purpose, peer_rule(purpose, user));
+}
+
 /// Lets PostgreSQL's user of this host in as the superuser `user` over the socket, in the open and in the
 /// closed list; `None` ends that. For a repair `user` may also log in on loopback, with its password. Returns
 /// whether the list in use has changed.
@@ -84,7 +94,7 @@ pub(crate) fn admit(
         None => Default::default(),
         // The rule hides the site's own ones for this role. Root can become PostgreSQL's user anyway.
         Some(user) => (
-            format!("local all {} peer map=regent{mark}\n", name(user)),
+            peer_rule(purpose, user),
             [&local, "root"]
                 .map(|it| format!("regent {} {}{mark}\n", name(it), name(user)))
                 .concat(),
@@ -189,7 +199,7 @@ pub(crate) fn put(
 /// Whether the file in use is the closed list.
 pub(crate) fn is_closed(options: &Options) -> Result<bool, DiskError> {
     let in_use = durable::read(&options.data_dir.join(IN_USE))?;
-    let purposes = [Purpose::Upgrade, Purpose::Repair, Purpose::Agent];
+    let purposes = [Purpose::Upgrade, Purpose::Repair, Purpose::Agent, Purpose::Copy];
     let plain = |text| purposes.into_iter().fold(text, |text: String, it| without(it, &text));
     Ok(in_use.is_some_and(|text| plain(text) == closed_rules(options)))
 }

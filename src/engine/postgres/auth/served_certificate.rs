@@ -2,20 +2,15 @@
 
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
-use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::client::danger::{
-    HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
-};
+use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme, crypto};
 
+use super::unchecked::unchecked;
 use crate::capability::Served;
 use crate::engine::ServerProcess;
 use crate::error::{ChangeError, SqlError};
@@ -31,59 +26,14 @@ const FILES: &str =
   current_setting('ssl_ca_file'), current_setting('ssl_crl_file')] AS files,
   pg_postmaster_start_time()::text AS started WHERE current_setting('ssl') = 'on'";
 
-/// Accepts each certificate. The connection only reads the certificate, and never carries a login.
-#[derive(Debug)]
-struct Reader;
-
-impl ServerCertVerifier for Reader {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        crypto::ring::default_provider().signature_verification_algorithms.supported_schemes()
-    }
-}
-
 async fn handshake(port: u16) -> io::Result<Vec<u8>> {
     let mut tcp = TcpStream::connect(("127.0.0.1", port)).await?;
     tcp.write_all(&SSL_REQUEST).await?;
     if tcp.read_u8().await? != b'S' {
         return Err(io::Error::other("the server refuses TLS"));
     }
-    let config = ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
-        .with_safe_default_protocol_versions()
-        .map_err(io::Error::other)?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Reader))
-        .with_no_client_auth();
     let name = tcp.peer_addr()?.ip().into();
-    let mut stream = TlsConnector::from(Arc::new(config)).connect(name, tcp).await?;
+    let mut stream = unchecked()?.connect(name, tcp).await?;
     let first = stream.get_ref().1.peer_certificates().and_then(<[_]>::first).map(|it| it.to_vec());
     // Otherwise the server logs the end of the connection as an error.
     let _ = stream.shutdown().await;

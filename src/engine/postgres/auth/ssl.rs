@@ -34,14 +34,19 @@ pub struct TlsFiles {
 impl TlsFiles {
     /// What a connection string says of it, with a blank before it.
     pub(crate) fn words(&self) -> String {
-        let ca = crate::postgres::config::quoting::conn_value(&self.ca.to_string_lossy());
-        format!(" sslmode=verify-full sslrootcert={ca}")
+        verifying(&self.ca)
     }
 
     /// Makes sessions that trust these authorities. Each call reads the file: it may be replaced.
     pub(crate) fn connector(&self) -> Result<Secure, DiskError> {
         Secure::trusting(&self.ca)
     }
+}
+
+/// The words by which libpq checks a certificate against these authorities, with a blank before them.
+pub(crate) fn verifying(ca: &Path) -> String {
+    let ca = crate::postgres::config::quoting::conn_value(&ca.to_string_lossy());
+    format!(" sslmode=verify-full sslrootcert={ca}")
 }
 
 /// Makes sessions with servers that must prove their identity.

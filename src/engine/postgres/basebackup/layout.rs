@@ -97,6 +97,20 @@ fn unused(dir: &Path) -> Result<PathBuf, DiskError> {
     Ok(dir)
 }
 
+/// The tablespaces of a source that names none: those that the host's file maps, and those of earlier copies.
+/// `pg_basebackup` puts any other one at the source's path.
+pub(super) fn known_spaces(options: &Options) -> Vec<Space> {
+    let dir = options.data_dir.join("pg_tblspc");
+    let linked = durable::names(&dir).unwrap_or_default().into_iter();
+    let linked = linked.filter_map(|name| Some(plain(&durable::link_target(&dir.join(name))?)));
+    let unmapped = linked.filter(|here| !options.tablespaces.values().any(|it| plain(it) == *here));
+    let all =
+        std::collections::BTreeSet::from_iter(unmapped.chain(options.tablespaces.keys().cloned()));
+    let space =
+        |at: PathBuf| Space { id: String::new(), name: at.display().to_string(), at, bytes: 0 };
+    all.into_iter().map(space).collect()
+}
+
 fn record(options: &Options) -> PathBuf {
     options.state_dir.join(RECORD)
 }

@@ -27,14 +27,11 @@ use regent_core::agent::room::{Disk, Room, judge};
 use regent_core::role::Lsn;
 use tokio::time::Instant;
 
-use super::auth::ssl::TlsFiles;
 use super::config::{host_files, managed, quoting};
 use super::connection::link::Link;
 use super::instance::Postgres;
-use super::names::REPLICATION;
 use super::options::Options;
 use super::pgdata::{durable, marker, pg_control, pg_rewind};
-use super::replication::identify_system as upstream;
 use crate::error::{DiskError, RebuildError, SqlError};
 use crate::facts::{Copied, GenerationId, HistoryFile, SourceLine};
 use crate::orders::Source;
@@ -163,13 +160,16 @@ async fn has_more(pg: &Postgres, line: Option<&SourceLine>) -> Result<bool, Rebu
 
 /// The arguments of `pg_basebackup`.
 fn arguments(options: &Options, source: &Source, layout: &Layout) -> Vec<OsString> {
+    let (user, tls) = managed::login(options, &source.host, source.port);
+    let outside = options.outside(&source.host, source.port);
+    let name = outside.map(|it| format!(" application_name={}", quoting::conn_value(&it.stream)));
     // No password in it: that comes from the passfile. A connection that was cut ends within a minute.
     let server = format!(
-        "host={} port={} user={REPLICATION} connect_timeout=15 keepalives_idle=10 \
-         keepalives_interval=5 keepalives_count=6 tcp_user_timeout=60000{}{}",
+        "host={} port={} user={user} connect_timeout=15 keepalives_idle=10 \
+         keepalives_interval=5 keepalives_count=6 tcp_user_timeout=60000{tls}{}{}",
         quoting::conn_value(&source.host),
         source.port,
-        options.tls.as_ref().map(TlsFiles::words).unwrap_or_default(),
+        name.unwrap_or_default(),
         managed::addresses(&source.host),
     );
     let mut args: Vec<OsString> =
@@ -250,7 +250,7 @@ pub(super) async fn copy(
         pg.use_version(version)?;
     }
     let has_files = durable::names(&options.data_dir)?.iter().any(|name| !is_nothing(name));
-    let line = if has_files { upstream::line(options, source, QUESTION).await.ok() } else { None };
+    let line = if has_files { pg.source_line(source, QUESTION).await.ok() } else { None };
     let system = line.as_ref().map(|line| line.system_identifier);
     owned::is_replaceable(options, pg.programs(), system, false).await?;
     host_files::keep_valid(pg).await?;
@@ -265,6 +265,13 @@ pub(super) async fn copy(
         "starting the base backup"
     );
     run(pg, source, &layout, total, progress).await?;
+    if options.outside(&source.host, source.port).is_some() {
+        let dir = layout.new.clone();
+        pg.change(move |options, programs| {
+            super::outside::settings::fit(options, &dir, programs.owner)
+        })
+        .await?;
+    }
     host_files::put_back(options, pg.programs(), &layout.new).await?;
     // A copy takes hours, and the directory may have got other content meanwhile.
     let system = pg_control::read(&layout.new, pg.programs()).await?.system_identifier;

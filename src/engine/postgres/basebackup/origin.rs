@@ -10,6 +10,7 @@ use crate::error::SqlError;
 use crate::orders::Source;
 use crate::postgres::connection::link::{Link, get};
 use crate::postgres::options::Options;
+use crate::postgres::outside;
 
 /// A million files take some seconds to list.
 const WITHIN: Duration = Duration::from_secs(120);
@@ -76,6 +77,15 @@ pub(crate) async fn spaces(link: &Link, by: Instant) -> Result<Vec<Space>, SqlEr
 
 /// Asks the source.
 pub(super) async fn ask(options: &Options, source: &Source) -> Result<Origin, SqlError> {
+    if let Some(it) = options.outside(&source.host, source.port) {
+        // The replication login tells neither sizes nor tablespaces.
+        let (_, version) = outside::source::line(options, (source, &it), PATIENCE).await?;
+        return Ok(Origin {
+            version,
+            spaces: super::layout::known_spaces(options),
+            ..Origin::default()
+        });
+    }
     let link = Link::reach(options, source, PATIENCE, Instant::now() + PATIENCE).await?;
     let by = Instant::now() + WITHIN;
     let sql = "SELECT current_setting('server_version_num')::int / 10000 AS version";

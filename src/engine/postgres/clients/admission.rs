@@ -39,11 +39,19 @@ const CROWD: &str = "FROM pg_stat_activity a LEFT JOIN pg_roles r ON r.oid = a.u
 
 /// Ends all sessions that are not Regent's; how many there were.
 pub(crate) async fn end_sessions(
+    pg: &Postgres,
     link: &Link,
     postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<usize, ChangeError> {
-    end(link, CLIENTS, postmaster, by).await
+    end(link, &clients(pg), postmaster, by).await
+}
+
+/// On a copy of an outside primary the agent's sessions are those of a superuser.
+fn clients(pg: &Postgres) -> String {
+    let own = " AND NOT (a.usename = current_user AND a.application_name = 'regent'
+        AND a.client_addr IS NULL)";
+    format!("{CLIENTS}{}", if pg.options.borrowed().is_some() { own } else { "" })
 }
 
 async fn end(
@@ -107,7 +115,7 @@ pub(crate) async fn open(
 }
 
 async fn has_clients(pg: &Postgres, by: Instant) -> Result<bool, ChangeError> {
-    let sql = format!("SELECT EXISTS (SELECT {CLIENTS}) AS are_there");
+    let sql = format!("SELECT EXISTS (SELECT {}) AS are_there", clients(pg));
     let row = pg.monitor(by).await?.row("look for clients", &sql, by).await?;
     Ok(get(&row, "are_there")?)
 }
@@ -127,7 +135,7 @@ pub(crate) async fn close(
             Some(false) => break,
             Some(true) => {}
             // The server is full. Ending the sessions of clients makes room for the question.
-            None => drop(end_sessions(&link, postmaster, by).await?),
+            None => drop(end_sessions(pg, &link, postmaster, by).await?),
         }
         pause(by, "the server keeps clients out").await?;
     }
@@ -143,7 +151,7 @@ pub(crate) async fn close(
             let now = unlisted(&link, postmaster, by).await?;
             entering.retain(|pid| now.contains(pid));
         }
-        if end_sessions(&link, postmaster, by).await? == 0 && entering.is_empty() {
+        if end_sessions(pg, &link, postmaster, by).await? == 0 && entering.is_empty() {
             end(&link, CROWD, postmaster, by).await?;
             return Ok(());
         }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use regent_core::spec::{Check, Parameters};
 use tokio::time::{Instant, timeout_at};
+use tokio_postgres::error::SqlState;
 use tokio_postgres::{Config, SimpleQueryMessage};
 
 use crate::Answer;
@@ -137,6 +138,7 @@ impl Postgres {
                 }
             }
         }
+        health.differs.extend(self.md5_roles(&link, by).await?);
         let mut asked = self.disk(|options, _| alter_system::asked(options)).await?;
         // The keytab has a default that differs from package to package.
         if named_files::need_keytab(&Rules::configured(&self.options).clients) {
@@ -157,6 +159,22 @@ impl Postgres {
             health.refuses.extend(why.map(|why| format!("{whose}{why}")));
         }
         Ok(health)
+    }
+
+    /// The roles of an outside primary that its copy's rules would lock out. Only a superuser sees them.
+    async fn md5_roles(&self, link: &Link, by: Instant) -> Result<Option<String>, SqlError> {
+        let takes_md5 =
+            Rules::configured(&self.options).clients.iter().any(|it| it.contains("md5"));
+        if self.options.borrowed().is_none() || takes_md5 {
+            return Ok(None);
+        }
+        let sql = "SELECT string_agg(rolname, ', ' ORDER BY rolname) AS names FROM pg_authid
+            WHERE rolcanlogin AND NOT rolreplication AND rolpassword LIKE 'md5%'";
+        let names: Option<String> =
+            get(&link.row("look for md5 passwords", sql, by).await?, "names")?;
+        Ok(names.map(|it| {
+            format!("no access rule has the method md5, which the passwords of {it} need")
+        }))
     }
 
     /// What this host has otherwise than the database expects. The error has the words with which the server
@@ -239,6 +257,12 @@ impl Postgres {
             Ok::<_, SqlError>(())
         };
         let error = logins.await.err()?;
+        // A copy of an outside primary lacks the roles. The way and the certificates are tried all the same.
+        let no_role = Some(&SqlState::INVALID_PASSWORD);
+        let lacks_role = matches!(&error, SqlError::Connect(it) if it.code() == no_role);
+        if lacks_role && self.options.borrowed().is_some() {
+            return None;
+        }
         let cause = match &error {
             SqlError::Connect(source) => std::error::Error::source(source),
             _ => None,

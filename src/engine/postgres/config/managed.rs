@@ -18,8 +18,8 @@ use super::required::{self, Need};
 use super::reserved_connections;
 use crate::error::DiskError;
 use crate::orders::{SyncNames, Upstream, names_text};
-use crate::postgres::auth::ssl::TlsFiles;
-use crate::postgres::names::{FILE, INCLUDE, MARK, NAMES, slot_name};
+use crate::postgres::auth::ssl::{self, TlsFiles};
+use crate::postgres::names::{FILE, INCLUDE, MARK, NAMES, REPLICATION, slot_name};
 use crate::postgres::options::Options;
 use crate::postgres::pgdata::durable::{self, Owner};
 use crate::postgres::pgdata::pg_control;
@@ -95,18 +95,32 @@ fn unquote(text: &str) -> Option<String> {
 /// seconds that a standby is gone; other receivers of WAL keep the site's own limit. A standby of version 17
 /// or later asks the database named here for its logical slots.
 pub(crate) fn conninfo(upstream: &Upstream, options: &Options) -> String {
+    let (user, tls) = login(options, &upstream.host, upstream.port);
+    let outside = options.outside(&upstream.host, upstream.port);
     format!(
         "host={} port={} user={} dbname=postgres application_name={} passfile={} \
          connect_timeout=2 keepalives_idle=2 keepalives_interval=1 keepalives_count=2 \
          tcp_user_timeout=2000 options='-c wal_sender_timeout=2000'{}{}",
         conn_value(&upstream.host),
         upstream.port,
-        crate::postgres::names::REPLICATION,
-        conn_value(upstream.me.as_str()),
+        user,
+        conn_value(outside.as_ref().map_or(upstream.me.as_str(), |it| &it.stream)),
         conn_value(&options.passfile.to_string_lossy()),
-        options.tls.as_ref().map(TlsFiles::words).unwrap_or_default(),
+        tls,
         addresses(&upstream.host),
     )
+}
+
+/// The role that streams from this server, and the words for TLS, as a connection string has them.
+pub(crate) fn login(options: &Options, host: &str, port: u16) -> (String, String) {
+    match options.outside(host, port) {
+        Some(it) => {
+            (conn_value(&it.user), it.ca.as_deref().map(ssl::verifying).unwrap_or_default())
+        }
+        None => {
+            (REPLICATION.to_owned(), options.tls.as_ref().map(TlsFiles::words).unwrap_or_default())
+        }
+    }
 }
 
 /// The words by which libpq connects to the last known addresses of `host`, and still verifies that name.
@@ -118,6 +132,10 @@ pub(crate) fn addresses(host: &str) -> String {
     }
     let hosts = vec![host; known.len()].join(",");
     format!(" host={} hostaddr={}", conn_value(&hosts), known.join(","))
+}
+
+fn archive_command(archive: &crate::postgres::Archive, options: &Options) -> String {
+    format!("{} archive %p{MARK}", archive.command(options))
 }
 
 impl Managed {
@@ -173,6 +191,12 @@ impl Managed {
     pub(crate) fn yield_to_site(&mut self, options: &Options) -> bool {
         let before = self.map.clone();
         self.follow_site(options);
+        // Otherwise WAL would go to the former repository, and backups to the new one.
+        if let Some(it) =
+            options.archive.as_ref().filter(|_| self.get("archive_command").ends_with(MARK))
+        {
+            self.set("archive_command", archive_command(it, options));
+        }
         // A primary replays nothing, so it needs none of the values of its promotion.
         if !self.data_dir.join("standby.signal").exists() {
             DELAYS.into_iter().for_each(|key| self.as_declared(key, options));
@@ -196,7 +220,7 @@ impl Managed {
     fn archive(&mut self, options: &Options) {
         let keys = ["archive_mode", "archive_command", "archive_timeout"];
         if let Some(archive) = &options.archive {
-            let command = format!("{} archive %p{MARK}", archive.command(options));
+            let command = archive_command(archive, options);
             // The timeout bounds what is lost with all hosts.
             keys.into_iter()
                 .zip(["on", &command, "60"])
@@ -230,7 +254,7 @@ impl Managed {
         self.base(options);
         self.map.extend(needed);
         if !self.get(CONNINFO).is_empty() {
-            self.stream_settings();
+            self.stream_settings(options);
         }
         self.newer =
             now.into_iter().filter(|(key, it)| was.get(key) != Some(it)).map(|it| it.0).collect();
@@ -313,12 +337,19 @@ impl Managed {
         for key in DELAYS.into_iter().chain([FEEDBACK]) {
             self.as_declared(key, options);
         }
-        self.stream_settings();
+        if let Some(outside) = options.outside(&upstream.host, upstream.port) {
+            self.set(SLOT, outside.slot.unwrap_or_default());
+        }
+        self.stream_settings(options);
     }
 
     /// What a standby needs while it streams.
-    fn stream_settings(&mut self) {
+    fn stream_settings(&mut self, options: &Options) {
         self.set(RECEIVER_TIMEOUT, "2s");
+        // O1: feedback would keep an outside primary from its vacuum.
+        if options.shared.source.lock().is_some() {
+            return;
+        }
         if self.syncs_slots() {
             self.set("sync_replication_slots", "on");
         }

@@ -114,7 +114,6 @@ pub(crate) enum For {
 }
 
 pub(crate) fn config(options: &Options, role: &str, purpose: For) -> Result<Config, SqlError> {
-    let password = passfile::password(&options.passfile, role)?;
     let statement = match purpose {
         For::Facts | For::Login => STATEMENT.as_millis(),
         For::Commits => 0,
@@ -129,10 +128,12 @@ pub(crate) fn config(options: &Options, role: &str, purpose: For) -> Result<Conf
         Some(dir) => config.host_path(dir),
         None => config.host("127.0.0.1"),
     };
+    match options.borrowed() {
+        Some(borrowed) => config.user(borrowed.superuser),
+        None => config.user(role).password(passfile::password(&options.passfile, role)?.reveal()),
+    };
     config
         .port(options.port)
-        .user(role)
-        .password(password.reveal())
         .dbname("postgres")
         .application_name("regent")
         .options(format!("{settings}-c statement_timeout={statement}"));
@@ -203,6 +204,9 @@ impl Link {
         patience: Duration,
         by: Instant,
     ) -> Result<Self, SqlError> {
+        if options.outside(&source.host, source.port).is_some() {
+            return Err(SqlError::Source(std::io::Error::other("Regent runs no SQL there")));
+        }
         let password = passfile::password(&options.passfile, REWIND)?;
         Self::reach_as(options, source, (REWIND, &password, "postgres"), patience, by).await
     }

@@ -13,6 +13,7 @@ use super::link::{Link, get};
 use crate::error::{DiskError, SqlError};
 use crate::facts::{Observation, Override, Receiver, Sender, Slot};
 use crate::postgres::instance::Postgres;
+use crate::postgres::options::{Borrowed, Options};
 use crate::postgres::wal::pg_wal;
 
 /// The longest wait for a file system to say how much room it has.
@@ -50,8 +51,26 @@ fn age(seconds: f64) -> Duration {
     Duration::try_from_secs_f64(seconds.max(0.0)).unwrap_or(Duration::MAX)
 }
 
+/// Whether a copy of an outside primary has replayed the takeover.
+pub(crate) async fn has_taken_over(
+    link: &Link,
+    borrowed: &Borrowed,
+    by: Instant,
+) -> Result<bool, SqlError> {
+    let sql = "SELECT obj_description(oid, 'pg_namespace') AS tag FROM pg_namespace WHERE nspname = 'regent'";
+    let rows = link.rows_again("look for the takeover", sql, by).await?;
+    let tag = rows.first().map(|row| get::<Option<String>>(row, "tag")).transpose()?.flatten();
+    Ok(tag.is_some_and(|tag| borrowed.tags.contains(&tag)))
+}
+
 /// The highest epoch in the replayed WAL; none in a cluster that Regent did not make.
-pub(crate) async fn epoch(link: &Link, by: Instant) -> Result<Epoch, SqlError> {
+pub(crate) async fn epoch(options: &Options, link: &Link, by: Instant) -> Result<Epoch, SqlError> {
+    // O5: the source may be a service of another Regent.
+    if let Some(borrowed) = options.borrowed()
+        && !has_taken_over(link, &borrowed, by).await?
+    {
+        return Ok(Epoch::NONE);
+    }
     let rows = match link.rows_again("read the epoch", EPOCH, by).await {
         Err(SqlError::Statement { source, .. })
             if source.code() == Some(&SqlState::UNDEFINED_TABLE)
@@ -141,7 +160,7 @@ async fn room(pg: &Postgres) -> Result<u64, DiskError> {
 pub(crate) async fn facts(pg: &Postgres, by: Instant) -> Result<Observation, SqlError> {
     let free = room(pg).await?;
     let link = pg.monitor(by).await?;
-    let seen = observe(&link, free, by).await;
+    let seen = observe(&pg.options, &link, free, by).await;
     // If the server answered with an error, the session is good. It may be the last one that
     // the server lets Regent have.
     if seen.as_ref().is_err_and(|error| error.answer().is_none()) {
@@ -158,9 +177,14 @@ pub(crate) async fn facts(pg: &Postgres, by: Instant) -> Result<Observation, Sql
 }
 
 /// Asks everything at once.
-async fn observe(link: &Link, disk_free_bytes: u64, by: Instant) -> Result<Observation, SqlError> {
-    let (rows, epoch) =
-        tokio::join!(biased; link.rows_again("read the state", FACTS, by), epoch(link, by));
+async fn observe(
+    options: &Options,
+    link: &Link,
+    disk_free_bytes: u64,
+    by: Instant,
+) -> Result<Observation, SqlError> {
+    let rows = link.rows_again("read the state", FACTS, by);
+    let (rows, epoch) = tokio::join!(biased; rows, epoch(options, link, by));
     let rows = rows?;
     let facts = rows.first().ok_or(SqlError::Hidden("read the state"))?;
     let receiver =

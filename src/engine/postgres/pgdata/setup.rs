@@ -34,6 +34,24 @@ impl Postgres {
         self.disk(move |it, programs| passfile::copy(&source, &it.passfile, programs.owner)).await
     }
 
+    /// Writes the passfile of a service that follows an outside primary: Regent's own passwords, and that of
+    /// the source's `user`.
+    ///
+    /// # Errors
+    /// When the file has other passwords of Regent's roles, or the disk refuses.
+    pub async fn write_passfile(
+        &self,
+        own: Secrets,
+        user: String,
+        password: Secret,
+    ) -> Result<(), DiskError> {
+        self.disk(move |options, programs| {
+            passfile::create(&options.passfile, &own, programs.owner)?;
+            passfile::set(&options.passfile, &user, &password, programs.owner)
+        })
+        .await
+    }
+
     /// The passwords that the passfile has already. `None` if it is missing or blank.
     ///
     /// # Errors

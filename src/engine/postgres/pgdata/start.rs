@@ -14,6 +14,7 @@ use crate::postgres::connection::loopback;
 use crate::postgres::instance::Postgres;
 use crate::postgres::names::IN_USE;
 use crate::postgres::options::Options;
+use crate::postgres::outside::roles;
 use crate::postgres::programs::Programs;
 use crate::postgres::site;
 use crate::postgres::wal::{interrupted_promotion, pg_wal, timeline_history, waldump};
@@ -83,6 +84,7 @@ pub(crate) fn prepare(
             managed.store()?;
         }
     }
+    roles::admit(options, programs.owner)?;
     pg_hba::put(options, None, programs.owner)?;
     durable::remove(&dir.join("recovery.signal"))?;
     durable::remove(&dir.join(site::PASSFILE))?;

@@ -8,6 +8,7 @@
 
 use std::io;
 
+use postgres_protocol::authentication::md5_hash;
 use postgres_protocol::authentication::sasl::{ChannelBinding, SCRAM_SHA_256, ScramSha256};
 use regent_core::role::Lsn;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -16,6 +17,8 @@ use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 
 use crate::orders::{Secret, Source};
 use crate::postgres::auth::passfile;
+use crate::postgres::auth::ssl::Secure;
+use crate::postgres::auth::unchecked::unchecked;
 use crate::postgres::connection::link;
 use crate::postgres::names::REPLICATION;
 use crate::postgres::options::Options;
@@ -36,11 +39,15 @@ fn refused(what: &str) -> io::Error {
     io::Error::other(what.to_owned())
 }
 
-/// The text of an error message: fields, each a letter and a text that ends with a zero.
-fn text(body: &[u8]) -> String {
-    let fields = body.split(|byte| *byte == 0);
-    let message = fields.filter(|field| field.first() == Some(&b'M')).map(|field| &field[1..]);
-    message.map(String::from_utf8_lossy).collect()
+/// An error message: fields, each a letter and a text that ends with a zero.
+fn error(body: &[u8]) -> io::Error {
+    let field = |letter| body.split(|byte| *byte == 0).find_map(|it| it.strip_prefix(&[letter]));
+    let kind = match field(b'C') {
+        Some(b"42710") => io::ErrorKind::AlreadyExists,
+        Some(b"58P01") => io::ErrorKind::NotFound,
+        _ => io::ErrorKind::Other,
+    };
+    io::Error::new(kind, String::from_utf8_lossy(field(b'M').unwrap_or_default()))
 }
 
 /// The columns of a row: how many, and of each its length and its text; a null has none.
@@ -60,10 +67,26 @@ impl Stream {
     /// Logs in at another instance. Where TLS is configured, that instance has to prove its
     /// identity.
     pub(crate) async fn open(options: &Options, source: &Source) -> io::Result<Self> {
-        let password =
-            passfile::password(&options.passfile, REPLICATION).map_err(io::Error::other)?;
+        Self::open_on(Self::connect(source).await?, options, source).await
+    }
+
+    pub(crate) async fn connect(source: &Source) -> io::Result<TcpStream> {
+        let tcp = regent_names::connect(&format!("{}:{}", source.host, source.port)).await?;
+        tcp.set_nodelay(true)?;
+        Ok(tcp)
+    }
+
+    /// The same over an open connection. An outside primary gets its own login.
+    pub(crate) async fn open_on(
+        tcp: TcpStream,
+        options: &Options,
+        source: &Source,
+    ) -> io::Result<Self> {
+        let outside = options.outside(&source.host, source.port);
+        let role = outside.as_ref().map_or(REPLICATION, |it| &it.user);
+        let password = passfile::password(&options.passfile, role).map_err(io::Error::other)?;
         let words = ["replication", "true", "options", "-c default_transaction_read_only=off"];
-        Self::log_in(options, source, (REPLICATION, &password), &words).await
+        Self::log_in(tcp, options, source, (role, &password), &words).await
     }
 
     /// The same for one database: such a session takes SQL too, and the commands for logical slots.
@@ -76,36 +99,53 @@ impl Stream {
         let version = pg_control::data_version(&options.data_dir).map_err(io::Error::other)?;
         let settings = link::settings(version.unwrap_or(0)) + "-c statement_timeout=0";
         let words = ["replication", "database", "database", database, "options", &settings];
-        Self::log_in(options, source, login, &words).await
+        Self::log_in(Self::connect(source).await?, options, source, login, &words).await
+    }
+
+    /// Begins TLS, where the options or the server want it. Returns whether the session has it.
+    async fn secure(
+        mut tcp: TcpStream,
+        options: &Options,
+        source: &Source,
+    ) -> io::Result<(Self, bool)> {
+        let outside = options.outside(&source.host, source.port);
+        let ca =
+            outside.as_ref().map_or(options.tls.as_ref().map(|it| &it.ca), |it| it.ca.as_ref());
+        if ca.is_none() && outside.is_none() {
+            return Ok((Self(Box::new(tcp)), false));
+        }
+        tcp.write_all(&SSL_REQUEST).await?;
+        let wire: Box<dyn Bytes> = match (tcp.read_u8().await?, ca) {
+            (b'S', Some(ca)) => {
+                let mut secure = Secure::trusting(ca).map_err(io::Error::other)?;
+                let shake =
+                    MakeTlsConnect::<TcpStream>::make_tls_connect(&mut secure, &source.host)?;
+                Box::new(shake.connect(tcp).await?)
+            }
+            (b'S', None) => {
+                Box::new(unchecked()?.connect(tcp.peer_addr()?.ip().into(), tcp).await?)
+            }
+            (b'N', None) => return Ok((Self(Box::new(tcp)), false)),
+            _ => return Err(refused("the server does not speak TLS")),
+        };
+        Ok((Self(wire), true))
     }
 
     async fn log_in(
+        tcp: TcpStream,
         options: &Options,
         source: &Source,
         (role, password): (&str, &Secret),
         words: &[&str],
     ) -> io::Result<Self> {
-        let mut tcp = regent_names::connect(&format!("{}:{}", source.host, source.port)).await?;
-        tcp.set_nodelay(true)?;
-        let mut stream = match &options.tls {
-            None => Self(Box::new(tcp)),
-            Some(files) => {
-                tcp.write_all(&SSL_REQUEST).await?;
-                if tcp.read_u8().await? != b'S' {
-                    return Err(refused("the server does not speak TLS"));
-                }
-                let mut secure = files.connector().map_err(io::Error::other)?;
-                let shake =
-                    MakeTlsConnect::<TcpStream>::make_tls_connect(&mut secure, &source.host)?;
-                Self(Box::new(shake.connect(tcp).await?))
-            }
-        };
+        let (mut stream, has_tls) = Self::secure(tcp, options, source).await?;
+        let is_outside = options.outside(&source.host, source.port).is_some();
         let words = [&["user", role, "application_name", "regent"], words, &[""]].concat();
         let words: Vec<u8> = words.iter().flat_map(|word| word.bytes().chain([0])).collect();
         let length = i32::try_from(8 + words.len()).map_err(io::Error::other)?;
         let head = [length.to_be_bytes(), PROTOCOL.to_be_bytes()].concat();
         stream.0.write_all(&[head, words].concat()).await?;
-        stream.authenticate(password.reveal()).await?;
+        stream.authenticate((role, password.reveal()), is_outside, has_tls).await?;
         Ok(stream)
     }
 
@@ -130,10 +170,16 @@ impl Stream {
         }
         let mut body = vec![0; length - 4];
         self.0.read_exact(&mut body).await?;
-        if tag == b'E' { Err(refused(&text(&body))) } else { Ok((tag, body)) }
+        if tag == b'E' { Err(error(&body)) } else { Ok((tag, body)) }
     }
 
-    async fn authenticate(&mut self, password: &str) -> io::Result<()> {
+    /// Only an outside primary may ask for less than SCRAM.
+    async fn authenticate(
+        &mut self,
+        (role, password): (&str, &str),
+        is_outside: bool,
+        has_tls: bool,
+    ) -> io::Result<()> {
         let mut scram = ScramSha256::new(password.as_bytes(), ChannelBinding::unsupported());
         loop {
             let (tag, body) = self.next().await?;
@@ -154,6 +200,14 @@ impl Stream {
                 }
                 (b'R', [0, 0, 0, 12]) => scram.finish(data)?,
                 (b'R', [0, 0, 0, 0]) => {}
+                (b'R', [0, 0, 0, 5]) if is_outside => {
+                    let salt = data.try_into().map_err(io::Error::other)?;
+                    let hash = md5_hash(role.as_bytes(), password.as_bytes(), salt);
+                    self.send(b'p', &[hash.as_bytes(), &[0]].concat()).await?;
+                }
+                (b'R', [0, 0, 0, 3]) if is_outside && has_tls => {
+                    self.send(b'p', &[password.as_bytes(), &[0]].concat()).await?;
+                }
                 (b'R', _) => return Err(refused("it asks for another proof than SCRAM")),
                 _ => {}
             }
@@ -185,6 +239,21 @@ impl Stream {
         self.send(b'Q', &[text.as_bytes(), &[0]].concat()).await?;
         while self.next().await?.0 != b'D' {}
         Ok(())
+    }
+
+    /// Returns at the first WAL from `at` on, and confirms none. The session is of no further use.
+    pub(crate) async fn first_wal(&mut self, at: Lsn, timeline: u32) -> io::Result<()> {
+        self.send(
+            b'Q',
+            format!("START_REPLICATION PHYSICAL {at} TIMELINE {timeline}\0").as_bytes(),
+        )
+        .await?;
+        loop {
+            let (tag, body) = self.next().await?;
+            if matches!((tag, body.first()), (b'Z' | b'c', _) | (b'd', Some(b'w'))) {
+                return Ok(());
+            }
+        }
     }
 
     /// Makes a slot keep WAL from `at` on, which lies on `timeline`. An error if that WAL is gone.

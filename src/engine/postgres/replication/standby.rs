@@ -237,7 +237,7 @@ async fn replay_all(
             }
             // Replay waits for a query on this standby. A role change does not.
             _ if !idle && since.elapsed() > STUCK => {
-                admission::end_sessions(link, postmaster, by).await?;
+                admission::end_sessions(pg, link, postmaster, by).await?;
                 since = Instant::now();
             }
             _ => {}
@@ -259,7 +259,8 @@ pub(crate) async fn recruit(
     let replayed = replay_all(pg, &link, postmaster, by).await?;
     let row = "SELECT greatest(c.timeline_id, r.min_recovery_end_timeline) AS timeline
         FROM pg_control_checkpoint() c, pg_control_recovery() r";
-    let (row, epoch) = tokio::join!(link.row("read the timeline", row, by), epoch(&link, by));
+    let (row, epoch) =
+        tokio::join!(link.row("read the timeline", row, by), epoch(&pg.options, &link, by));
     let known = get::<i32>(&row?, "timeline")?.unsigned_abs();
     let timeline = pg.disk(move |o, _| pg_wal::newest_timeline(&o.data_dir, known)).await?;
     Ok(Position { epoch: epoch?, end: replayed, timeline })

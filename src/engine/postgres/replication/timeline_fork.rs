@@ -57,7 +57,8 @@ async fn compare(
     let own = pg
         .disk(|o, _| timeline_history::line(&o.data_dir, pg_wal::newest_timeline(&o.data_dir, 1)?));
     let own = own.await?;
-    let line = if theirs.timeline == own.timeline {
+    // An absent copy may have followed its source to the number that a takeover has chosen.
+    let line = if theirs.timeline == own.timeline && pg.options.borrowed().is_none() {
         own.clone()
     } else {
         let text = identify_system::history(&mut stream, theirs.timeline).await;

@@ -7,7 +7,7 @@ use std::io::Read as _;
 use std::path::Path;
 use std::time::Duration;
 
-use regent_core::role::Lsn;
+use regent_core::role::{Lsn, Position};
 
 use super::interrupted_promotion;
 use super::pg_wal::{PAGE_HEADER, end_of_record, segment_number, segments};
@@ -137,6 +137,38 @@ pub(crate) async fn clean_stop(
         Some(end) => Ok(Some(CleanStop { end, timeline: cluster.timeline })),
         None => Err(ended.failure("pg_waldump")),
     }
+}
+
+/// Whether the record before `end` is a shutdown checkpoint.
+pub(crate) async fn is_end_of_shutdown(
+    dir: &Path,
+    programs: &Programs,
+    end: Position,
+    segment_bytes: u64,
+) -> Result<bool, DiskError> {
+    /// That record, and the header of a page.
+    const SPAN: u64 = 256;
+    let (Position { timeline, end, .. }, mut is_found) = (end, false);
+    let before = end.0.saturating_sub(SPAN);
+    // No record can be found in the rest of a segment that was switched, so the last segment comes first.
+    for from in
+        BTreeSet::from([before, before.max(end.0 - end.0 % segment_bytes)]).into_iter().rev()
+    {
+        let stretch = Stretch { timeline, from: Lsn(from), to: Some(end), segment_bytes };
+        // `pg_waldump` would wait for a segment that is missing.
+        if !is_found
+            && from < end.0
+            && dir.join("pg_wal").join(stretch.segment(stretch.from)).exists()
+        {
+            let is_it = |r: Record<'_>| {
+                r.what.starts_with("CHECKPOINT_SHUTDOWN")
+                    && end_of_record(r.at, r.bytes, segment_bytes) == end
+            };
+            dump(dir, programs, &stretch, &[], |line| is_found |= record(line).is_some_and(is_it))
+                .await?;
+        }
+    }
+    Ok(is_found)
 }
 
 /// Where the WAL in the directory ends, whole records only, and the line it is on.

@@ -45,6 +45,7 @@ export const failure = ({ what, causes, hint }) =>
 /** @param {Health} it */
 export function writes(it) {
   if (it.writes === "ok") return badge(it.severity, it.severity === "ok" ? "Takes writes" : `Takes writes, ${it.severity}`);
+  if (it.writes === "follows") return badge(it.severity, "Follows a source");
   return it.writes === "down" ? badge("critical", `Down ${lasts(it)}`) : badge("unknown", `Unknown ${lasts(it)}`);
 }
 

@@ -136,6 +136,12 @@ fn only_a_recent_commit_of_an_open_primary_counts() {
     assert_eq!(it.after(200).writes, Writes::Ok);
     it.bench.says("a", |seen| seen.serving = Default::default());
     assert_eq!((it.now().writes, codes(&it.now())), (Writes::Down, vec!["health_closed"]));
+    // Clients write on while a new start of the agent waits for its first renewal.
+    it.bench.says("a", |seen| seen.may_have_clients = true);
+    assert_eq!(
+        (it.now().writes, codes(&it.now())),
+        (Writes::Unknown, vec!["health_agent_resumes"])
+    );
 }
 
 #[test]

@@ -1,0 +1,222 @@
+//! The takeover from an outside primary (protocol.md O).
+
+use regent_formats::Format;
+
+use super::bench::*;
+use crate::authz::{Principal, Role};
+use crate::command::{ApprovalCommand, Command, Entry, Expect, RoleCommand, SpecCommand};
+use crate::id::Revision;
+use crate::reply::Reply;
+use crate::role::observe::{Observation, Run};
+use crate::role::outside::{SourceEnd, SourceReport, TakeoverStep};
+use crate::role::{Loss, Lsn, Position};
+use crate::spec::{Follow, Mode, ServiceSpec};
+use crate::state::State;
+use crate::state::role::question::Say;
+use crate::state::role::row::Approval;
+use crate::state::role::source::Outside;
+use crate::state::version::RECOVERY_LEVEL;
+use crate::time::{Micros, WallMs};
+
+const ALL: [&str; 3] = ["a", "b", "c"];
+
+fn following() -> ServiceSpec {
+    let mut spec = spec(Mode::Quorum);
+    let (hosts, user) = (vec!["old:5432".to_owned()], "copy".to_owned());
+    spec.policy.follow = Some(Box::new(Follow { hosts, user, ..Follow::default() }));
+    spec
+}
+
+fn end(timeline: u32, end: u64) -> Option<Position> {
+    Some(Position { timeline, end: Lsn(end), ..Position::default() })
+}
+
+fn step(step: TakeoverStep) -> Command {
+    Command::Role(service(), RoleCommand::TakeOver { step: Box::new(step) })
+}
+
+fn is_refused(reply: &Reply) -> bool {
+    matches!(reply, Reply::Rejected(_))
+}
+
+impl Bench {
+    fn outside(&self) -> &Outside {
+        self.state.annexes()[&service()].outside.as_ref().unwrap()
+    }
+
+    fn request(&self) -> &Approval {
+        &self.outside().request.as_ref().unwrap().approval
+    }
+
+    fn answers(&mut self, say: Say) {
+        let vote = ApprovalCommand::Vote { approval: self.request().id, say, reason: "so".into() };
+        let reply = self
+            .apply_as(&Principal::new(Role::Approver, "bob"), Command::Approval(service(), vote));
+        assert!(!is_refused(&reply), "{reply:?}");
+    }
+
+    /// These agents report a clean shutdown of the source, unless `change` says otherwise.
+    fn probes(&mut self, who: &[&str], change: impl Fn(&str, &mut SourceReport)) {
+        for who in who {
+            let (probed_for, end) = (self.outside().begun, end(4, 500));
+            let mut source = SourceReport {
+                probed_for,
+                tip: end,
+                end,
+                is_shut_down: true,
+                ..Default::default()
+            };
+            change(who, &mut source);
+            let seen = Observation {
+                run: Run::Standby,
+                source: Some(Box::new(source)),
+                ..Default::default()
+            };
+            self.facts.observed(&service(), &name(who), seen, Micros(0), at(self.now));
+        }
+        self.decide_for(who, 1_000);
+    }
+}
+
+/// The takeover is approved beforehand, and has begun.
+fn begun() -> Bench {
+    let mut bench = Bench::new(following());
+    bench.apply(step(TakeoverStep::Prepare("move".into())));
+    bench.answers(Say::Yes);
+    bench.probes(&ALL, |_, _| {});
+    assert_eq!(bench.holder(), "", "a yes and a stopped source are no takeover");
+    bench.apply(step(TakeoverStep::Begin("move".into())));
+    bench
+}
+
+#[test]
+fn a_clean_stop_and_a_yes_grant_the_role_beside_a_dead_instance_on_a_new_timeline() {
+    let mut bench = begun();
+    bench.decide_for(&["b", "c"], 3_000);
+    bench.probes(&["b", "c"], |who, it| it.end = if who == "c" { it.end } else { end(3, 900) });
+    assert_eq!((bench.holder(), bench.role().timeline), ("c", 5));
+    assert_eq!(Vec::from_iter(&bench.role().set.as_ref().unwrap().members), [&name("b")]);
+    assert!(bench.state.following(&service()).is_none());
+    bench.put(spec(Mode::Quorum));
+    assert!(bench.state.services()[&service()].spec.policy.follow.is_none());
+}
+
+#[test]
+fn a_shutdown_checkpoint_replaces_no_approval_and_a_denial_ends_the_takeover() {
+    let mut bench = Bench::new(following());
+    bench.apply(step(TakeoverStep::Begin("move".into())));
+    bench.probes(&ALL, |_, _| {});
+    assert_eq!((bench.holder(), bench.request().loss), ("", Loss { ms: Some(0), bytes: Some(0) }));
+    bench.answers(Say::No);
+    assert!(bench.outside().begun.is_none() && bench.outside().refused.is_some());
+}
+
+#[test]
+fn one_agent_that_sees_a_writable_host_refuses_and_an_old_or_unclear_probe_waits() {
+    let waits: [fn(&mut SourceReport); 3] = [
+        |it| it.probed_for = None,
+        |it| it.age_ms = 5_000,
+        |it| it.unclear = Some("it starts".to_owned()),
+    ];
+    let mut bench = begun();
+    for change in waits {
+        bench.probes(&ALL, |who, it| {
+            if who == "b" {
+                change(it)
+            }
+        });
+        assert!(bench.holder().is_empty() && bench.outside().begun.is_some());
+    }
+    bench.probes(&ALL, |who, it| it.writable = (who == "c").then(|| "old:5432".to_owned()));
+    assert_eq!(bench.outside().refused.as_ref().unwrap().1.code(), Some("source_is_writable"));
+    bench.probes(&ALL, |_, _| {});
+    assert_eq!(bench.holder(), "", "a later stop needs another command");
+}
+
+#[test]
+fn hosts_with_different_passwords_are_refused_before_their_standbys_are_locked_out() {
+    let mut bench = begun();
+    bench.probes(&ALL, |who, it| it.passwords = u32::from(who == "b"));
+    assert_eq!(bench.outside().refused.as_ref().unwrap().1.code(), Some("passfiles_differ"));
+}
+
+#[test]
+fn without_a_proof_of_the_whole_wal_the_yes_must_have_seen_the_loss() {
+    let unproven: [fn(&mut SourceReport); 2] =
+        [|it| it.is_shut_down = false, |it| it.tip = end(5, 400)];
+    for change in unproven {
+        let mut bench = begun();
+        bench.probes(&ALL, |_, it| (change(it), it.behind_ms = Some(2_500)).0);
+        assert_eq!((bench.holder(), bench.request().loss.ms), ("", Some(2_500)));
+        let first = bench.request().id;
+        bench.answers(Say::Yes);
+        bench.probes(&ALL, |_, it| (change(it), it.end = end(4, 499)).0);
+        assert!(
+            bench.holder().is_empty() && bench.request().id > first,
+            "a copy with less asks again"
+        );
+        bench.answers(Say::Yes);
+        bench.probes(&ALL, |_, it| change(it));
+        assert_eq!(bench.holder(), "a");
+    }
+}
+
+#[test]
+fn no_other_entry_grants_the_role_of_a_service_that_follows() {
+    let put = |spec| {
+        Command::Spec(SpecCommand::Put {
+            spec: Box::new(spec),
+            expect: Expect::Any,
+            settings: None,
+        })
+    };
+    let mut bench = Bench::new(following());
+    let first = Command::Role(service(), RoleCommand::GrantFirst { candidate: name("a") });
+    assert!(is_refused(&bench.apply_as(&Principal::cluster(), first)));
+    assert!(is_refused(&bench.apply(put(spec(Mode::Quorum)))));
+    assert!(is_refused(&Bench::established(spec(Mode::Quorum)).apply(put(following()))));
+
+    let (mut bench, mut other) = (begun(), following());
+    let id = bench.outside().begun.unwrap();
+    assert!(
+        is_refused(&bench.apply(step(TakeoverStep::Conclude(id, whole())))),
+        "not by an operator"
+    );
+    other.policy.follow.as_mut().unwrap().hosts.push("older:5432".to_owned());
+    bench.put(other);
+    assert!(bench.outside().request.is_none() && bench.outside().begun.is_none());
+}
+
+fn whole() -> SourceEnd {
+    let (holds, silent) = (end(4, 500).unwrap(), vec!["old:5432".to_owned()]);
+    let (candidate, standbys, behind_ms) = (name("a"), [name("b")].into(), Some(7));
+    SourceEnd { candidate, holds, standbys, tip: holds, is_shut_down: true, behind_ms, silent }
+}
+
+#[test]
+fn formats_of_a_takeover_are_read_and_written_as_each_release_did() {
+    let mut bench = begun();
+    bench.probes(&ALL, |_, it| it.writable = Some("old:5432".to_owned()));
+    bench.apply(step(TakeoverStep::Begin("move".into())));
+    let decode = |bytes: &[u8]| State::decode_snapshot(bytes).map_err(|why| why.to_string());
+    Format::new(
+        env!("CARGO_MANIFEST_DIR"),
+        "snapshot-11-outside",
+        &State::encode_snapshot,
+        &decode,
+    )
+    .without(&["index", "by_owner", "mixer"])
+    .check_cases(vec![("begun", bench.state)]);
+    let encode = |command: &Command| {
+        Entry::at_level(RECOVERY_LEVEL, WallMs(1), Principal::cluster(), None, command).encode()
+    };
+    let decode = |bytes: &[u8]| {
+        Entry::decode(bytes).and_then(|entry| entry.command()).map_err(|why| why.to_string())
+    };
+    Format::new(env!("CARGO_MANIFEST_DIR"), "outside-command", &encode, &decode).check_cases(vec![
+        ("prepare", step(TakeoverStep::Prepare("why".into()))),
+        ("begin", step(TakeoverStep::Begin("why".into()))),
+        ("refuse", step(TakeoverStep::Refuse(Revision(9), "why".into()))),
+        ("conclude", step(TakeoverStep::Conclude(Revision(9), whole()))),
+    ]);
+}

@@ -1,0 +1,171 @@
+//! The logins on a copy of an outside primary (protocol.md O5).
+//!
+//! A standby cannot make roles. So the agent logs in to its copy as a superuser of the source, over the
+//! socket and by `peer`. The promoted copy makes Regent's roles in one transaction, which also removes the
+//! epochs of any other Regent, and tags the schema. Each copy changes to these roles when it sees the tag.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use postgres_protocol::escape::escape_literal;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::engine::ServerProcess;
+use crate::error::{ChangeError, DiskError, SqlError};
+use crate::facts::Discovery;
+use crate::postgres::auth::{passfile, pg_hba};
+use crate::postgres::connection::link::{For, Link, get};
+use crate::postgres::connection::observe::has_taken_over;
+use crate::postgres::instance::{self, Postgres};
+use crate::postgres::names::AGENT;
+use crate::postgres::options::{Borrowed, Options, Purpose};
+use crate::postgres::pgdata::durable::{self, Owner};
+use crate::postgres::pgdata::{initdb, marker, pg_control};
+
+const WITHIN: Duration = Duration::from_secs(5);
+/// Logins that have begun as the superuser end within this time.
+const LOGINS_END: Duration = Duration::from_millis(500);
+
+/// The name of the superuser, and then one tag in each line.
+fn file(options: &Options) -> PathBuf {
+    options.state_dir.join("outside")
+}
+
+impl Options {
+    /// Reads the record, at a start of the agent.
+    pub(in crate::postgres) fn load_borrowed(&self) -> Result<(), DiskError> {
+        let text = durable::read(&file(self))?.unwrap_or_default();
+        let mut lines = text.lines().map(str::to_owned);
+        let found = lines.next().map(|superuser| Borrowed { superuser, tags: lines.collect() });
+        if let Some(found) = &found {
+            pg_hba::remember(self, Purpose::Copy, &found.superuser);
+        }
+        *self.shared.borrowed.lock() = found;
+        Ok(())
+    }
+}
+
+/// Lets the agent in, if the data is such a copy.
+pub(crate) fn admit(options: &Options, owner: Owner) -> Result<(), DiskError> {
+    let Some(it) = options.borrowed() else { return Ok(()) };
+    pg_hba::admit(options, Purpose::Copy, Some(&it.superuser), owner).map(drop)
+}
+
+/// Makes Regent's roles on a promoted copy, unless it has them.
+pub(crate) async fn make(pg: &Postgres, by: Instant) -> Result<(), ChangeError> {
+    let Some(borrowed) = pg.options.borrowed() else { return Ok(()) };
+    let monitor = pg.monitor(by).await?;
+    let state = monitor.row("read the state", "SELECT pg_is_in_recovery() AS is", by).await?;
+    if get(&state, "is")? || has_taken_over(&monitor, &borrowed, by).await? {
+        return Ok(());
+    }
+    let secrets = pg.disk(|options, _| passfile::read(&options.passfile)).await?;
+    let tag = escape_literal(borrowed.tags.last().map_or("", String::as_str));
+    // No standby can log in before this commit. The commit of the epoch follows, and waits for them.
+    // The log must not show the passwords, and no event trigger of the source must refuse a statement.
+    let sql = "SET log_statement = 'none'; SET log_min_duration_statement = -1;
+        SET log_min_error_statement = 'panic'; SET synchronous_commit = 'local';
+        SET session_replication_role = 'replica'";
+    let roles = initdb::roles(&secrets, pg.programs().version);
+    let roles = format!(
+        "BEGIN; {roles} DELETE FROM regent.epoch; COMMENT ON SCHEMA regent IS {tag}; COMMIT"
+    );
+    let (link, what) =
+        (Link::open(&pg.options, AGENT, For::Commits, by).await?, "make Regent's roles");
+    for statements in [sql, &roles] {
+        timeout_at(by, link.execute(what, statements))
+            .await
+            .map_err(|_| SqlError::TimedOut(what))??;
+    }
+    tracing::info!("this copy of an outside primary is promoted; made Regent's roles");
+    Ok(())
+}
+
+impl Postgres {
+    /// See [`crate::Followers::become_copy`].
+    pub async fn become_copy(&self) -> Result<u32, DiskError> {
+        let refused = |why: &str| Err(DiskError::Setting(why.to_owned()));
+        let Some(source) = self.options.shared.source.lock().clone() else {
+            return refused("the service follows no outside primary");
+        };
+        if self.options.socket_dir.is_none() {
+            return refused(
+                "postgres.socket_dir is not set, and the agent logs in to its copy over the socket",
+            );
+        }
+        let was = self.options.borrowed();
+        let is_free = async || {
+            let is_clone = marker::interrupted(&self.options)?.is_some();
+            Ok::<_, DiskError>(
+                is_clone
+                    || pg_control::discover(&self.options, self.programs()).await?
+                        == Discovery::Empty,
+            )
+        };
+        if was.is_none() && !is_free().await? {
+            return refused(
+                "the data directory is no copy of the source. To serve this data, delete the service, and \
+                 declare it without policy.follow. To follow, move the files away",
+            );
+        }
+        let user = source.user.clone();
+        let secrets = self
+            .disk(move |it, _| {
+                passfile::password(&it.passfile, &user).and(passfile::read(&it.passfile))
+            })
+            .await;
+        let secrets = secrets.map_err(|error| {
+            DiskError::Setting(format!(
+                "{error}; `regent agent init --follow-user` writes the passfile"
+            ))
+        })?;
+        // A service that is declared again has another tag, and the data may have the former one.
+        let (mut tags, tag) = (
+            was.clone().map(|it| it.tags).unwrap_or_default(),
+            format!("Regent {:016x}", source.tag),
+        );
+        tags.retain(|it| *it != tag);
+        tags.push(tag);
+        let now = Borrowed { superuser: source.superuser, tags };
+        if was.as_ref() != Some(&now) {
+            self.change(move |options, programs| {
+                durable::make_dir(&options.state_dir, programs.owner)?;
+                let text = format!("{}\n{}\n", now.superuser, now.tags.join("\n"));
+                durable::write(&file(options), &text, programs.owner)?;
+                *options.shared.borrowed.lock() = Some(now);
+                admit(options, programs.owner)
+            })
+            .await?;
+        }
+        // So few bits tell nothing of a password.
+        let all = [&secrets.agent, &secrets.replication, &secrets.rewind]
+            .map(|it| it.reveal())
+            .join("\n");
+        Ok(crc32c::crc32c(all.as_bytes()) & 0xffff)
+    }
+
+    /// See [`crate::Followers::end_copy`].
+    pub async fn end_copy(&self, server: &dyn ServerProcess) -> Result<(), ChangeError> {
+        let Some(borrowed) = self.options.borrowed() else { return Ok(()) };
+        let by = Instant::now() + WITHIN;
+        if !has_taken_over(&*self.monitor(by).await?, &borrowed, by).await? {
+            return Ok(());
+        }
+        self.change(|options, _| {
+            durable::remove(&file(options)).and_then(|()| durable::sync_dir(&options.state_dir))
+        })
+        .await?;
+        *self.options.shared.borrowed.lock() = None;
+        // A session that is in use stays at the first call.
+        for _ in 0..3 {
+            instance::close_all(self);
+            sleep(LOGINS_END).await;
+        }
+        self.change(|options, programs| {
+            pg_hba::admit(options, Purpose::Copy, None, programs.owner)
+        })
+        .await?;
+        tracing::info!("this instance has Regent's roles now; the agent is no superuser any more");
+        server.reload().await.map_err(ChangeError::Signal)
+    }
+}

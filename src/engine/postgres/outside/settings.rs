@@ -1,0 +1,53 @@
+//! The configuration of a clone of an outside primary.
+//!
+//! The source's files name its own directories, certificates and archive. With them the copy would not start,
+//! or would write to the source's archive. So one new file has the other settings.
+
+use std::path::Path;
+
+use crate::error::DiskError;
+use crate::postgres::config::{alter_system, conf_files, managed};
+use crate::postgres::options::Options;
+use crate::postgres::pgdata::durable::{self, Owner};
+
+/// Beginnings of the settings that belong to the source's hosts, its archive or its replication.
+#[rustfmt::skip]
+const THEIRS: [&str; 21] = [
+    "archive_", "cluster_name", "config_file", "data_directory", "external_pid_file", "hba_file",
+    "hot_standby_feedback", "ident_file", "listen_addresses", "log_directory", "port", "primary_",
+    "promote_trigger_file", "recovery_", "restore_command", "ssl", "stats_temp_directory",
+    "sync_replication_slots", "synchronized_standby_slots", "synchronous_standby_names", "unix_socket_",
+];
+
+/// Replaces the settings in the new clone `dir`. `state_dir/source.conf` keeps the source's values.
+pub(crate) fn fit(options: &Options, dir: &Path, owner: Owner) -> Result<(), DiskError> {
+    let (config, auto) = (dir.join("postgresql.conf"), dir.join(alter_system::FILE));
+    if !config.exists() {
+        tracing::warn!(
+            "the source keeps its configuration outside of its data directory; using only the \
+             declared settings"
+        );
+    }
+    let mut all = conf_files::settings_below(&config)?;
+    all.extend(conf_files::settings_below(&auto)?);
+    let is_theirs = |key: &str| !key.contains('.') && THEIRS.iter().any(|it| key.starts_with(it));
+    let (left, kept): (Vec<_>, Vec<_>) = all.iter().partition(|(key, _)| is_theirs(key));
+    let text = |all: &[(&String, &String)]| {
+        String::from_iter(all.iter().map(|it| managed::setting(it.0, it.1)))
+    };
+    durable::make_dir(&options.state_dir, owner)?;
+    durable::write(&options.state_dir.join("source.conf"), &text(&left), owner)?;
+    let settings = Vec::from_iter(left.iter().map(|(key, _)| key.as_str())).join(", ");
+    tracing::info!(
+        settings,
+        "these settings belong to the source's hosts; leaving them out of the copy"
+    );
+    durable::write(
+        &config,
+        &format!("# The settings of the outside primary.\n{}", text(&kept)),
+        owner,
+    )?;
+    durable::write(&auto, "", owner)?;
+    let maps = dir.join("pg_ident.conf");
+    durable::write_if_other(&maps, &durable::read(&maps)?.unwrap_or_default(), owner)
+}

@@ -1,0 +1,123 @@
+//! Questions to the hosts of an outside primary.
+//!
+//! They need only the replication login. They must never write there, except for the slot that the
+//! declaration asks for.
+
+use std::io::{self, ErrorKind};
+use std::time::Duration;
+
+use regent_core::agent::outside::SourceHost;
+use regent_core::role::{Lsn, Position};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::error::{DiskError, SqlError};
+use crate::facts::{HistoryFile, SourceLine};
+use crate::orders::{OutsideSource, Source};
+use crate::postgres::instance::Postgres;
+use crate::postgres::options::Options;
+use crate::postgres::pgdata::pg_control;
+use crate::postgres::replication::identify_system::{history, identify, is_primary};
+use crate::postgres::replication::protocol::Stream;
+use crate::postgres::wal::waldump;
+
+const WITHIN: Duration = Duration::from_secs(3);
+
+async fn show(stream: &mut Stream, setting: &str) -> io::Result<String> {
+    Ok(stream.row(&format!("SHOW {setting}")).await?.pop().unwrap_or_default())
+}
+
+/// Makes the instance's slot, unless it is there. The source's manager may have dropped it.
+async fn hold_slot(stream: &mut Stream, outside: &OutsideSource) -> io::Result<()> {
+    let Some(slot) = &outside.slot else { return Ok(()) };
+    match stream.command(&format!("CREATE_REPLICATION_SLOT \"{slot}\" PHYSICAL RESERVE_WAL")).await
+    {
+        Ok(()) => tracing::info!(slot, "the source lacked this instance's slot; created the slot"),
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+        Err(error) => return Err(error),
+    }
+    Ok(())
+}
+
+/// The history of the source's primary, and its major version. This comes before each new stream and clone.
+pub(crate) async fn line(
+    options: &Options,
+    (host, outside): (&Source, &OutsideSource),
+    within: Duration,
+) -> Result<(SourceLine, Option<u32>), SqlError> {
+    let ask = async {
+        let mut stream = Stream::open(options, host).await?;
+        if !is_primary(&mut stream).await? {
+            return Err(io::Error::other("it is no primary"));
+        }
+        let it = identify(&mut stream).await?;
+        let history =
+            HistoryFile { timeline: it.timeline, text: history(&mut stream, it.timeline).await? };
+        let version = show(&mut stream, "server_version_num").await?.parse::<u32>().ok();
+        hold_slot(&mut stream, outside).await?;
+        stream.leave().await;
+        let line = SourceLine {
+            system_identifier: it.system_identifier,
+            history,
+            oldest_segment: String::new(),
+        };
+        Ok((line, version.map(|it| it / 10_000)))
+    };
+    let answer =
+        timeout(within, ask).await.map_err(|_| SqlError::TimedOut("the source's timeline"))?;
+    answer.map_err(SqlError::Source)
+}
+
+impl Postgres {
+    /// See [`crate::Followers::ask_source`].
+    pub async fn ask_source(&self, host: &Source, within: Duration) -> SourceHost {
+        let by = Instant::now() + within;
+        let tcp = match timeout_at(by, Stream::connect(host))
+            .await
+            .map(|it| it.map_err(|it| (it.kind(), it)))
+        {
+            Ok(Ok(tcp)) => tcp,
+            Ok(Err((ErrorKind::ConnectionRefused, _))) => return SourceHost::Down,
+            Ok(Err((_, error))) if crate::could_not_ask(&error) => {
+                return SourceHost::Unclear(error.to_string());
+            }
+            Ok(Err(_)) | Err(_) => return SourceHost::Silent,
+        };
+        let ask = async {
+            let mut stream = Stream::open_on(tcp, &self.options, host).await?;
+            let is_writable = is_primary(&mut stream).await?;
+            let it = identify(&mut stream).await?;
+            let sync_names = show(&mut stream, "synchronous_standby_names").await?;
+            stream.leave().await;
+            let at = Position { end: it.end, timeline: it.timeline, ..Position::default() };
+            io::Result::Ok(SourceHost::Answers {
+                system: it.system_identifier,
+                at,
+                is_writable,
+                sync_names,
+            })
+        };
+        let late = |_| Err(io::Error::other("it accepts a connection, and does not answer"));
+        let answer = timeout_at(by, ask).await.unwrap_or_else(late);
+        answer.unwrap_or_else(|error| SourceHost::Unclear(error.to_string()))
+    }
+
+    /// See [`crate::Followers::lacks_wal`].
+    pub async fn lacks_wal(&self, host: &Source, from: Position) -> bool {
+        let Ok(cluster) = pg_control::read(&self.options.data_dir, self.programs()).await else {
+            return false;
+        };
+        // A stream begins with the segment that the end lies in.
+        let begin = Lsn(from.end.0 - from.end.0 % cluster.segment_bytes);
+        let ask = async {
+            Stream::open(&self.options, host).await?.first_wal(begin, from.timeline).await
+        };
+        matches!(timeout(WITHIN, ask).await, Ok(Err(error)) if error.kind() == ErrorKind::NotFound)
+    }
+
+    /// See [`crate::Followers::ends_with_shutdown`].
+    pub async fn ends_with_shutdown(&self, end: Position) -> Result<bool, DiskError> {
+        let dir = &self.options.data_dir;
+        let cluster = pg_control::read(dir, self.programs()).await?;
+        waldump::is_end_of_shutdown(dir, self.programs(), end, cluster.segment_bytes).await
+    }
+}

@@ -1,0 +1,121 @@
+//! `regent takeover`: a service that follows an outside primary gets a primary of its own.
+
+use std::time::Duration;
+
+use regent_core::state::version::RECOVERY_LEVEL;
+use regent_rpc::method;
+use regent_rpc::pb::v1;
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::explanation;
+use crate::connect::Cluster;
+use crate::context::Context;
+use crate::duration;
+use crate::error::{CliError, Kind, Outcome};
+use crate::level::needs_level;
+
+const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// A takeover that takes longer says what it waits for.
+const TELL_AFTER: Duration = Duration::from_secs(1);
+
+/// Options of `takeover`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Regent cannot fence the source. So a takeover always needs an approval that the source's manager and servers
+stay stopped, and it is refused while a listed host takes writes.
+
+Examples:
+  regent takeover orders --prepare --reason 'move from Patroni'   # approvers can answer beforehand
+  regent takeover orders --reason 'move from Patroni'             # after the source has stopped
+")]
+pub struct Args {
+    /// The service
+    service: String,
+    /// Reason, for the audit chain
+    #[arg(long)]
+    reason: String,
+    /// Only open the approval request; the service goes on following
+    #[arg(long)]
+    prepare: bool,
+    /// Stop waiting after this time, with exit code 1. The takeover goes on
+    #[arg(long, value_name = "TIME", default_value = "15m", value_parser = duration::parse)]
+    within: Duration,
+}
+
+/// Runs it.
+pub async fn run(context: &Context, args: Args) -> Outcome {
+    let Args { service, reason, prepare, within } = args;
+    let cluster = Cluster::open(&context.globals)?;
+    needs_level(&cluster, "regent takeover", RECOVERY_LEVEL).await?;
+    let request = v1::TakeOverSourceRequest {
+        request: cluster.request(),
+        service: service.clone(),
+        reason,
+        prepare,
+    };
+    let what = format!("take {service} over from its source");
+    let id = cluster
+        .call(&what, method::TAKE_OVER_SOURCE, &request)
+        .await?
+        .stamp
+        .unwrap_or_default()
+        .revision;
+    let (began, mut told) = (Instant::now(), String::new());
+    while began.elapsed() < within {
+        match explanation::ask(&cluster, &service).await {
+            Ok(answer) if answer.stamp.as_ref().is_some_and(|it| it.revision >= id) => {
+                let outside = answer.outside.clone().unwrap_or_default();
+                let asked = outside.approval.unwrap_or_default();
+                if prepare {
+                    context.out.value(
+                        || json!({ "service": service, "approval": asked.id }),
+                        || question(&service, &asked),
+                    );
+                    return Ok(());
+                }
+                if outside.refused >= id {
+                    return Err(CliError::refused(format!(
+                        "the takeover of {service} is refused: {}",
+                        outside.refusal
+                    ))
+                    .hint(format!("{service} goes on following; run the command again")));
+                }
+                if let Some(role) =
+                    answer.role.as_ref().filter(|it| it.holder_live && it.routes_open)
+                {
+                    let (primary, approval) = (&role.holder, asked.id);
+                    let value =
+                        || json!({ "service": service, "primary": primary, "approval": approval });
+                    context.out.value(value, || {
+                        format!("{} is the primary of {service}, and takes writes", role.holder)
+                    });
+                    return Ok(());
+                }
+                let line = answer.report.last().map(|it| it.text.clone()).unwrap_or_default();
+                let line =
+                    if line.contains("for approval") { question(&service, &asked) } else { line };
+                if line != told && began.elapsed() >= TELL_AFTER {
+                    context.out.note(&line);
+                    told = line;
+                }
+            }
+            Err(error) if error.kind != Kind::Unreachable => return Err(error),
+            _ => {}
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+    Err(CliError::refused(format!("{service} takes no writes after {within:?}")).hint(format!(
+        "the takeover goes on, and `regent explain {service}` says what it waits for"
+    )))
+}
+
+fn question(service: &str, asked: &v1::Approval) -> String {
+    let v1::Approval { id, question, .. } = asked;
+    match asked.answer.as_ref().filter(|it| it.granted) {
+        Some(answer) => format!("approval {id} is granted by {}", answer.by),
+        None => format!(
+            "approval {id}: {question}\nan approver answers: regent approve {service} {id} --reason TEXT"
+        ),
+    }
+}
