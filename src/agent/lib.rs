@@ -76,7 +76,7 @@ pub use config::{AgentConfig, ConfigError};
 pub use notes::Notes;
 pub use parent::Parent;
 pub use postgres::adopt::{AdoptError, AdoptOptions, Adoption, adopt};
-pub use postgres::backup::{Taken, back_up, backups, claim_archive, listing};
+pub use postgres::backup::{Taken, back_up, backups, claim_archive, listing, test_backup_program};
 pub use postgres::bootstrap::{Bootstrap, init_if_new};
 pub use postgres::check::check;
 pub use postgres::init::{InitError, InitOptions, init, init_passfile};

@@ -5,8 +5,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use regent_core::role::observe::Run;
 use regent_core::time::WallMs;
-use regent_engine::ChangeError;
-use regent_engine::postgres::{Backup, Listing, Postgres};
+use regent_engine::postgres::{Backup, Breach, Listing, Postgres};
+use regent_engine::{ChangeError, DiskError};
 use tokio::sync::watch;
 
 use super::options::engine_options;
@@ -44,6 +44,20 @@ pub async fn backups(config: &AgentConfig) -> Result<Vec<(Backup, bool)>, Change
 /// When the backup program fails.
 pub async fn listing(config: &AgentConfig) -> Result<Listing, ChangeError> {
     Ok(Postgres::new(engine_options(config))?.listing().await?)
+}
+
+/// Tests the backup program in the new archive `name`. `passed` hears each rule that the program keeps.
+///
+/// # Errors
+/// The first rule that the program breaks.
+pub async fn test_backup_program(
+    config: &AgentConfig,
+    name: &str,
+    passed: impl Fn(&'static str),
+) -> Result<(), Breach> {
+    let unusable =
+        |error: DiskError| Breach { rule: "PostgreSQL is installed", why: error.to_string() };
+    Postgres::new(engine_options(config)).map_err(unusable)?.test_backup_program(name, passed).await
 }
 
 /// Takes a backup if this instance is the primary, and no backup of its data ended after `unless_after`.

@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use regent_agent::Taken;
+use regent_agent::{AgentConfig, Taken};
 use regent_core::time::WallMs;
 use regent_engine::postgres::{Backup, Listing};
 use serde_json::{Value, json};
 
-use crate::context::Context;
+use crate::context::{Context, Stop};
 use crate::error::{CliError, Outcome};
 use crate::render::{progress, text};
 
@@ -19,6 +19,7 @@ Examples:
   regent agent backup --config agent.toml                       # on the primary's host
   regent agent backup --config agent.toml --if-older-than 24h   # from a timer on each host
   regent agent backup --config agent.toml --list
+  regent agent backup --config agent.toml --test                # checks the backup program
 ")]
 pub struct Args {
     /// Configuration of the agent
@@ -33,6 +34,9 @@ pub struct Args {
     /// First begin a new archive, or take over the one of another database with this service's name
     #[arg(long, conflicts_with_all = ["if_older_than", "list"])]
     claim_archive: bool,
+    /// Test the backup program against its contract, with small clusters and an archive of the test's own
+    #[arg(long, conflicts_with_all = ["if_older_than", "list", "claim_archive"])]
+    test: bool,
 }
 
 fn as_json(it: &Backup) -> Value {
@@ -65,9 +69,41 @@ fn warn(context: &Context, backup: &Backup) {
     }
 }
 
+async fn test(context: &Context, config: &AgentConfig) -> Outcome {
+    if config.backup.is_none() {
+        return Err(CliError::usage("the agent's file has no [backup] table"));
+    }
+    let name = format!("regent-test-{}-{}", crate::instant::now_ms(), std::process::id());
+    let (left, mut stop) =
+        (format!("remove the archive {name} from the repository"), Stop::listen()?);
+    let passed = std::sync::Mutex::new(Vec::new());
+    let tell = |rule| {
+        context.out.note(&format!("passed: {rule}"));
+        passed.lock().unwrap_or_else(std::sync::PoisonError::into_inner).push(rule);
+    };
+    let failure = tokio::select! {
+        tested = regent_agent::test_backup_program(config, &name, tell) => {
+            tested.err().map(|it| CliError::refused(format!("failed: {}", it.rule)).because(it.why))
+        }
+        () = stop.told() => Some(CliError::refused("the test is interrupted")),
+    };
+    if let Some(failure) = failure {
+        return Err(
+            failure.hint(format!("docs/backups.md has the contract; {left}, if it is there"))
+        );
+    }
+    let passed = passed.into_inner().unwrap_or_default();
+    let page = || format!("the backup program keeps the contract; {left}");
+    context.out.value(|| json!({ "passed": passed, "archive": name }), page);
+    Ok(())
+}
+
 /// Runs it.
 pub async fn run(context: &Context, args: Args) -> Outcome {
     let config = super::agent::read(&args.config)?;
+    if args.test {
+        return test(context, &config).await;
+    }
     if args.list {
         let found = regent_agent::listing(&config).await;
         let Listing { backups: all, warnings } =
@@ -99,7 +135,8 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let (backup, is_new, said) =
         match taken.map_err(|error| CliError::refused("no backup was taken").caused_by(error))? {
             Taken::NotPrimary if args.if_older_than.is_none() => {
-                return Err(CliError::refused(standby).hint("run it on the primary's host"));
+                return Err(CliError::refused(standby)
+                    .hint("run it on the primary's host; a service that follows has none"));
             }
             Taken::NotPrimary => (None, false, standby),
             Taken::Recent(it) => (Some(as_json(&it)), false, format!("new enough: {}", line(&it))),

@@ -45,7 +45,7 @@ mod wal;
 
 pub use crate::capability::Served;
 pub use crate::orders::DeclaredSettings;
-pub use archive::{Backup, Listing};
+pub use archive::{Backup, Breach, Listing};
 pub use auth::ssl::TlsFiles;
 pub use connection::{dsn, probe_table};
 pub use environment::Environment;

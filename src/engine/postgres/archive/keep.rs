@@ -48,7 +48,7 @@ fn unasked(error: SqlError) -> DiskError {
 }
 
 impl Postgres {
-    fn archive(&self) -> Result<&Archive, DiskError> {
+    pub(super) fn archive(&self) -> Result<&Archive, DiskError> {
         let missing = || DiskError::Setting("the agent's file has no [backup] table".to_owned());
         self.options.archive.as_ref().ok_or_else(missing)
     }

@@ -4,6 +4,7 @@
 
 pub(super) mod backup;
 pub(super) mod catalog;
+mod conformance;
 mod histories;
 mod keep;
 #[cfg(test)]
@@ -29,6 +30,7 @@ use crate::error::DiskError;
 use catalog::Catalog;
 
 pub use backup::Backup;
+pub use conformance::Breach;
 pub use keep::Listing;
 
 /// Terabytes take hours; beyond this the program hangs.

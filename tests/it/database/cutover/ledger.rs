@@ -98,9 +98,12 @@ impl Life {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn after_ten_drawn_steps_the_end_and_each_moment_have_the_rows_of_the_ledger() {
+    draws_ten_steps(Site::up("ledger", Mode::Quorum, |text, _| text).await).await;
+}
+
+pub(super) async fn draws_ten_steps(site: Site) {
     use Step::*;
     let seed = std::env::var("REGENT_SEED").map_or(1, |it| it.parse().unwrap());
-    let site = Site::up("ledger", Mode::Quorum, |text, _| text).await;
     let first = site.rig.redundant().await;
     site.sql(first, "CREATE TABLE t (n int)").await;
     well(&site.backup(first, &[]));

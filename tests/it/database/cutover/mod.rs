@@ -1,10 +1,12 @@
-//! Restores and upgrades of a whole service, with pgBackRest and two major versions of PostgreSQL.
+//! Restores and upgrades of a whole service, with pgBackRest or Barman, and two major versions of PostgreSQL.
 //!
 //! [`site`] has the lab. `REGENT_UPGRADE_TO` names the version of the upgrades; it is 18 by default.
 
 mod adopted;
 pub mod approvals;
 mod archives;
+mod barman;
+mod conformance;
 mod equal;
 mod guides;
 mod harmless;

@@ -28,7 +28,9 @@ pub async fn archived(site: &Site, at: usize) -> String {
 
 pub(super) fn in_archive(site: &Site, name: &str) -> Option<PathBuf> {
     let mut find = Command::new("find");
-    let found = find.arg(site.store().join("repo/archive")).args(["-name", &format!("{name}-*")]);
+    let found = find
+        .arg(site.store().join("repo/archive"))
+        .args(["-regex", &format!(".*/{name}\\(-.*\\|.gz\\)")]);
     well(&found.output().unwrap()).lines().next().map(PathBuf::from)
 }
 
@@ -60,7 +62,10 @@ pub fn drill(site: &Site, sql: &str, rpo_ms: u64) -> serde_json::Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_brings_deleted_rows_back_lists_what_it_gives_up_and_can_be_undone() {
-    let mut site = Site::up("restore", Mode::Quorum, |text, _| text).await;
+    restores_and_goes_back(Site::up("restore", Mode::Quorum, |text, _| text).await).await;
+}
+
+pub(super) async fn restores_and_goes_back(mut site: Site) {
     let first = site.rig.redundant().await;
     let early = site.moment(first).await;
     refused(&site.database("restore", "--to end"), "has no backup");
@@ -73,7 +78,14 @@ async fn a_restore_brings_deleted_rows_back_lists_what_it_gives_up_and_can_be_un
     site.sql(first, ROWS).await;
     let unarchived = archived(&site, first).await;
     site.sql(first, "UPDATE t SET id = id WHERE id = 1").await;
-    fs::remove_file(in_archive(&site, &unarchived).unwrap()).unwrap();
+    // An object of MinIO is a directory.
+    well(
+        &Command::new("rm")
+            .arg("-r")
+            .arg(in_archive(&site, &unarchived).unwrap())
+            .output()
+            .unwrap(),
+    );
     site.rig.kill_postmaster(first).await;
     site.rig.finished().await;
     let primary = site.rig.heal().await;

@@ -195,9 +195,10 @@ impl Site {
     }
 }
 
-/// The value of `backup.program`.
+/// The value of `backup.program`: pgBackRest, unless a lab has written another one into the store.
 pub fn program(store: &Path) -> String {
-    format!("[\"{0}/pgbackrest\", \"--config={0}/conf\"]", store.display())
+    let usual = format!("[\"{0}/pgbackrest\", \"--config={0}/conf\"]", store.display());
+    fs::read_to_string(store.join("program")).unwrap_or(usual)
 }
 
 /// As [`Site::sql`], at the socket in `dir`. It waits until the server lets clients in.

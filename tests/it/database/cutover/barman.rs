@@ -1,0 +1,136 @@
+//! The labs of restores with Barman's cloud tools, against a MinIO on loopback.
+
+use std::cell::OnceCell;
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use regent_core::spec::Mode;
+
+use super::restores::{archived, drill, restores_and_goes_back};
+use super::site::{Site, program, programs, well};
+use super::{conformance, ledger};
+use crate::cluster::until;
+
+const HOOK: &str = include_str!("../../../../deploy/hooks/barman");
+/// No tool may ask a cloud for credentials.
+const LOGIN: [&str; 3] = [
+    "AWS_ACCESS_KEY_ID=regent",
+    "AWS_SECRET_ACCESS_KEY=regent-test",
+    "AWS_EC2_METADATA_DISABLED=true",
+];
+
+/// The S3 server of a lab.
+struct Minio {
+    process: Child,
+    endpoint: String,
+}
+
+impl Drop for Minio {
+    fn drop(&mut self) {
+        let _ = (self.process.kill(), self.process.wait());
+    }
+}
+
+impl Minio {
+    /// Serves the bucket `archive` from the store, and makes Barman the store's backup program.
+    fn start(server: &str, store: &Path) -> Self {
+        let port = regent_lab::ports::free(1).unwrap()[0];
+        fs::create_dir_all(store.join("repo/archive")).unwrap();
+        let mut minio = Command::new(server);
+        minio.args(["server", "--address", &format!("127.0.0.1:{port}")]).arg(store.join("repo"));
+        minio.envs([("MINIO_ROOT_USER", "regent"), ("MINIO_ROOT_PASSWORD", "regent-test")]);
+        minio.envs([("MINIO_UPDATE", "off"), ("MINIO_BROWSER", "off")]).env("HOME", store);
+        let process = minio.stdout(Stdio::null()).spawn().unwrap();
+        let (hook, endpoint) =
+            (store.join("barman"), format!("--endpoint-url=http://127.0.0.1:{port}"));
+        fs::write(&hook, HOOK).unwrap();
+        fs::set_permissions(&hook, fs::Permissions::from_mode(0o755)).unwrap();
+        // Another version of Barman is tried by the Python of its installation.
+        let python = std::env::var("REGENT_BARMAN_PYTHON").unwrap_or("/usr/bin/python3".to_owned());
+        let own = [&python, hook.to_str().unwrap(), "s3://archive/pg", &endpoint, "--gzip"];
+        let words = [&["/usr/bin/env"], &LOGIN[..], &own, &["--retention=REDUNDANCY 9"]].concat();
+        fs::write(store.join("program"), format!("{words:?}")).unwrap();
+        Self { process, endpoint }
+    }
+}
+
+/// `None` after a note that MinIO cannot be had. `more` is added to each table `[postgres]`.
+async fn up(what: &str, more: &str) -> Option<(Site, Minio)> {
+    let out =
+        Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/need-barman")).output().unwrap();
+    eprint!("{}", String::from_utf8_lossy(&out.stderr));
+    let server = out.status.success().then(|| String::from_utf8(out.stdout).unwrap())?;
+    let minio = OnceCell::new();
+    let site = Site::up(what, Mode::Quorum, |text, dir| {
+        let store = dir.ancestors().map(|it| it.join("store")).find(|it| it.exists()).unwrap();
+        minio.get_or_init(|| Minio::start(server.trim(), &store));
+        let line = text.lines().find(|it| it.starts_with("program")).unwrap();
+        let text = text.replace(line, &format!("program = {}", program(&store)));
+        text.replace("[postgres]\n", &format!("[postgres]\n{more}\n"))
+    });
+    let site = site.await;
+    until("MinIO", async || site.backup(0, &["--list"]).status.success()).await;
+    Some((site, minio.into_inner()?))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_brings_deleted_rows_back() {
+    let Some((site, _minio)) = up("barman-restore", "").await else { return };
+    restores_and_goes_back(site).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_moment_has_the_rows_of_the_ledger() {
+    let Some((site, _minio)) = up("barman-ledger", "").await else { return };
+    ledger::draws_ten_steps(site).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_hook_conforms_continues_an_archive_of_barman_and_outlasts_an_upgrade() {
+    let Some(newer) = programs("18") else { return };
+    let more = format!("other_bin_dirs = [{newer:?}]");
+    let Some((site, minio)) = up("barman-upgrade", &more).await else { return };
+    let at = site.rig.redundant().await;
+    conformance::passes(&site);
+
+    // A backup that Barman took by itself, in an archive without the hook's marker.
+    site.sql(at, "CREATE TABLE t (n int PRIMARY KEY); INSERT INTO t VALUES (1)").await;
+    let one = &site.rig.instances()[at];
+    let mut backup = Command::new("env");
+    backup.args(LOGIN).args([
+        "barman-cloud-backup",
+        "--immediate-checkpoint",
+        "-U",
+        "postgres",
+        "-h",
+    ]);
+    backup.arg(&one.dir).args([
+        "-p",
+        &one.port.to_string(),
+        &minio.endpoint,
+        "s3://archive/pg",
+        "orders",
+    ]);
+    well(&backup.output().unwrap());
+    archived(&site, at).await;
+    fs::remove_dir_all(site.store().join("repo/archive/pg/orders/regent-system")).unwrap();
+    let report = drill(&site, "SELECT n = 1 FROM t", 600_000);
+    assert_eq!(report["outcome"], "passed", "{report}");
+    let at = site.switch_over(at).await;
+    archived(&site, at).await;
+
+    well(&site.database("upgrade", "--to 18 --yes --reason newer"));
+    let at = site.rig.redundant().await;
+    well(&site.backup(at, &[]));
+    let listed = well(&site.backup(at, &["--list"]));
+    assert!(listed.contains("PostgreSQL 18") && listed.contains("does not lead to"), "{listed}");
+    well(&site.database("back", "--yes --reason slower"));
+    let at = site.rig.redundant().await;
+    well(&site.backup(at, &[]));
+    site.sql(at, "INSERT INTO t VALUES (2)").await;
+    archived(&site, at).await;
+    let report = drill(&site, "SELECT sum(n) = 3 FROM t", 600_000);
+    assert_eq!(report["outcome"], "passed", "{report}");
+}

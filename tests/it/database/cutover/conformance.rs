@@ -1,0 +1,57 @@
+//! `regent agent backup --test` passes a good backup program, and names the rule that a bad one breaks.
+
+use std::fs;
+
+use regent_core::spec::Mode;
+use regent_lab::process::Fault;
+
+use super::site::{Site, refused, well};
+use crate::cluster::until;
+
+/// The test passes, and leaves neither a backup in the service's archive nor a directory.
+pub(super) fn passes(site: &Site) {
+    let before = well(&site.backup(0, &["--list"]));
+    let out = site.backup(0, &["--test", "-o", "json"]);
+    well(&out);
+    let report: serde_json::Value = serde_json::from_slice(&out.stdout).unwrap();
+    assert_eq!(report["passed"].as_array().unwrap().len(), 10, "{report}");
+    assert!(!std::env::temp_dir().join(report["archive"].as_str().unwrap()).exists());
+    assert_eq!(well(&site.backup(0, &["--list"])), before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_test_of_a_backup_program_names_the_broken_rule() {
+    let site = Site::up("conformance", Mode::Quorum, |text, _| text).await;
+    passes(&site);
+    let path = site.store().join("pgbackrest");
+    let hook = fs::read_to_string(&path).unwrap();
+    for (right, wrong, rule) in [
+        ("(.timestamp.stop + 1)", "(.timestamp.stop)000", "the time is"),
+        (
+            "push-queue-max archive-push \"$2\"",
+            "push-queue-max archive-push \"$2\" || :",
+            "a changed copy",
+        ),
+        ("archive-get \"$2\" \"$3\"", "archive-get \"$2\" \"$3\" || :", "only a .partial file"),
+        ("--type=none", "--type=standby", "settings for recovery"),
+    ] {
+        assert!(hook.contains(right), "{right}");
+        fs::write(&path, hook.replace(right, wrong)).unwrap();
+        refused(&site.backup(0, &["--test"]), rule);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_changed_backup_program_archives_from_the_next_start_of_the_agent() {
+    let mut site = Site::up("program-change", Mode::Quorum, |text, _| text).await;
+    let at = site.rig.redundant().await;
+    let path = site.rig.instances()[at].config();
+    let text = fs::read_to_string(&path).unwrap();
+    fs::write(&path, text.replace("/conf\"]", "/conf\", \"--io-timeout=77\"]")).unwrap();
+    assert!(site.rig.instances()[at].process.as_ref().unwrap().signal(Fault::Kill).unwrap());
+    site.rig.heal().await;
+    until("the new command", async || {
+        site.sql(at, "SHOW archive_command").await.contains("timeout=77")
+    })
+    .await;
+}
