@@ -82,7 +82,7 @@ pub fn stage(
 
 impl World<'_> {
     /// Gives the service its data, starts it and its application, and takes its first backup.
-    pub fn be_born(&mut self) -> Done {
+    pub fn be_born(&mut self, seed: u64) -> Done {
         let databases = self.stage.databases();
         databases.instances.iter().try_for_each(|instance| self.equip(instance))?;
         self.off.extend(databases.instances.iter().map(|one| one.id.clone()));
@@ -109,20 +109,18 @@ impl World<'_> {
                 set(service, &["policy", "on_too_few_sync"], "degrade");
             }
         })?;
-        if self.shape.is_adopted() {
-            self.come_from_elsewhere()?;
+        let is_followed = self.shape.origin == Origin::Followed;
+        if is_followed {
+            self.follow_and_take_over(seed)?;
+        } else if self.shape.is_adopted() {
+            let members = self.members.clone();
+            self.make_by_hand(&members)?;
+            self.adopt(&members[0])?;
         } else {
             self.init()?;
         }
-        let lab = self.stage.lab();
-        self.stage.runtime.block_on(databases::wait_redundant(
-            &lab,
-            databases::REDUNDANT,
-            &|_| {},
-        ))?;
-        for service in databases.services() {
-            let primary = self.stage.primary(&service.service).doing("find the first primary")?;
-            self.sql_as(APP, APP, &primary, TABLES)?;
+        if !is_followed {
+            self.make_tables()?;
         }
         if self.shape.layout == Layout::Pair {
             self.make_pair()?;
@@ -130,7 +128,23 @@ impl World<'_> {
             self.back_up()?;
         }
         self.unfit.push((0, unix_ms() + 2_000));
-        self.start_application();
+        if !is_followed {
+            self.start_application();
+        }
+        Ok(())
+    }
+
+    fn make_tables(&mut self) -> Done {
+        let lab = self.stage.lab();
+        self.stage.runtime.block_on(databases::wait_redundant(
+            &lab,
+            databases::REDUNDANT,
+            &|_| {},
+        ))?;
+        for service in self.stage.databases().services() {
+            let primary = self.stage.primary(&service.service).doing("find the first primary")?;
+            self.sql_as(APP, APP, &primary, TABLES)?;
+        }
         Ok(())
     }
 
@@ -153,9 +167,9 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Makes a primary and a standby by hand, and adopts them. Further instances clone themselves.
-    fn come_from_elsewhere(&mut self) -> Done {
-        let (members, password) = (self.members.clone(), self.stage.databases().password);
+    /// Makes a primary and a standby by hand, on the first two of these hosts.
+    pub fn make_by_hand(&mut self, members: &[String]) -> Done {
+        let password = self.stage.databases().password;
         let (first, user) = (self.instance(&members[0])?, self.superuser());
         let mut initdb = self.postgres(&first.id, "initdb")?;
         initdb.args(["-D", "data", "-U", user, "-A", "trust", "--no-sync"]);
@@ -201,7 +215,7 @@ impl World<'_> {
             append(&second.data_dir().join("postgresql.conf"), &settings(&second.dir))?;
             self.start_by_hand(name)?;
         }
-        self.adopt(&first.id)
+        Ok(())
     }
 
     /// Adopts servers that run without Regent, in the order of the manual.
@@ -235,7 +249,8 @@ impl World<'_> {
         self.insist(&home)
     }
 
-    fn start_application(&mut self) {
+    /// Starts the writers.
+    pub fn start_application(&mut self) {
         let address = |at| self.stage.network.address_of_instance(at).to_string();
         let instances: Vec<_> =
             (0..MOST_HOSTS).map(|at| (address(at), format!("pg{}", at + 1))).collect();

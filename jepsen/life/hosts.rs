@@ -107,7 +107,9 @@ impl World<'_> {
             own(&dir, &like.dir, 0o700)?;
         }
         self.equip(&instance)?;
-        self.put(&instance, &like.passfile(), &instance.passfile())?;
+        if like.passfile().exists() {
+            self.put(&instance, &like.passfile(), &instance.passfile())?;
+        }
         self.issue(&id)?;
         self.hand_out(&id)?;
         Ok(instance)

@@ -104,7 +104,7 @@ fn play(stage: &Stage, means: &Means, story: Story, record: &mut Record) -> Resu
         tended: Instant::now(),
     };
     let mut all = || {
-        world.be_born()?;
+        world.be_born(life.seed)?;
         for step in &life.steps {
             let ended = world.take(step, &step.to_string());
             record.ended.push(*ended.as_ref().unwrap_or(&Ended::Failed));

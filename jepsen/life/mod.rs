@@ -2,7 +2,7 @@
 //! this folder has the rules.
 //!
 //! - `draw`: a life from a seed. `shrink`: a shorter one that still fails. `live`: one run. `rounds`: many.
-//! - `birth`, `steps`, `conditions`, `ending`: what is done. `application`: the clients.
+//! - `birth`, `following`, `steps`, `conditions`, `ending`: what is done. `application`: the clients.
 //! - `world`, `command`, `hosts`: what steps work with. `judge`: the checks after each step.
 
 mod application;
@@ -11,6 +11,7 @@ mod command;
 mod conditions;
 mod draw;
 mod ending;
+mod following;
 mod hosts;
 mod judge;
 mod live;

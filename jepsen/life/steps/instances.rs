@@ -110,7 +110,7 @@ pub fn lose_all_state_dirs(world: &mut World, _: u64) -> Done {
 }
 
 pub fn release_and_adopt(world: &mut World, _: u64) -> Done {
-    let (primary, declaration, service) =
+    let (primary, mut declaration, service) =
         (world.primary()?, world.declaration()?, world.service.clone());
     let mut order = world.members.clone();
     order.sort_by_key(|name| *name != primary);
@@ -141,5 +141,13 @@ pub fn release_and_adopt(world: &mut World, _: u64) -> Done {
     order.iter().try_for_each(|name| world.wipe(name, false))?;
     world.kept_ms = None;
     world.apply(&declaration.to_string())?;
+    // A service that is declared anew would follow its former source.
+    if declaration["policy"].as_table_mut().and_then(|it| it.remove("follow")).is_some() {
+        world.refused(&format!(
+            "agent adopt {} --yes --replace-access --prepare",
+            world.config(&primary)?
+        ))?;
+        world.apply(&declaration.to_string())?;
+    }
     world.adopt(&primary)
 }

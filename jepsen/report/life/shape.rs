@@ -36,6 +36,8 @@ pub enum Origin {
     Foreign,
     /// By `init` of the previous release, which also runs the first steps.
     Previous,
+    /// By following a primary and a standby without Regent, and a takeover.
+    Followed,
 }
 
 /// Where the instances are.
@@ -68,7 +70,9 @@ impl Shape {
     /// Each shape that can be made.
     pub fn all() -> Vec<Self> {
         let mut all = Vec::new();
-        for origin in [Origin::Init, Origin::Adopted, Origin::Foreign, Origin::Previous] {
+        for origin in
+            [Origin::Init, Origin::Adopted, Origin::Foreign, Origin::Previous, Origin::Followed]
+        {
             for layout in [Layout::Zones, Layout::Regions, Layout::Pair] {
                 for (instances, bits) in (1..=3).flat_map(|n| (0..16).map(move |bits| (n, bits))) {
                     let [lease, degrade, small_disk, older] =
@@ -100,7 +104,7 @@ impl Shape {
 
     /// Whether another tool made its first data.
     pub fn is_adopted(&self) -> bool {
-        matches!(self.origin, Origin::Adopted | Origin::Foreign)
+        matches!(self.origin, Origin::Adopted | Origin::Foreign | Origin::Followed)
     }
 
     /// Whether it takes writes without any one of its instances.
@@ -116,8 +120,13 @@ impl Shape {
 
     /// Its traits, in words.
     pub fn traits(&self) -> Vec<&'static str> {
-        let origin =
-            ["made by init", "adopted", "adopted with another superuser", "previous release"];
+        let origin = [
+            "made by init",
+            "adopted",
+            "adopted with another superuser",
+            "previous release",
+            "taken over",
+        ];
         let count = ["one instance", "two instances", "three instances"];
         let mut all = vec![origin[self.origin as usize]];
         all.push(match self.layout {
