@@ -2,8 +2,10 @@
 
 writer.py write DSN    writes until the file `stop` exists, and connects again after an error
 writer.py check DSN    fails if an acknowledged row is missing; prints the errors and the longest gap in ms
+writer.py balance HOSTS  asks /primary of the hosts until `stop` exists; prints the longest time without a 200
 """
 
+import http.client
 import os
 import sys
 import time
@@ -52,4 +54,23 @@ def check(dsn):
     print(len(acknowledged), len(lines) - len(acknowledged), round(gap * 1000))
 
 
-{"write": write, "check": check}[sys.argv[1]](sys.argv[2])
+def is_primary(host):
+    try:
+        session = http.client.HTTPConnection(host, 8008, timeout=1)
+        session.request("GET", "/primary")
+        return session.getresponse().status == 200
+    except (OSError, http.client.HTTPException):
+        return False
+
+
+def balance(hosts):
+    found, gap = time.monotonic(), 0
+    while not os.path.exists("stop"):
+        gap = max(gap, time.monotonic() - found)
+        if any(map(is_primary, hosts.split(","))):
+            found = time.monotonic()
+        time.sleep(0.1)
+    print(round(gap * 1000))
+
+
+{"write": write, "check": check, "balance": balance}[sys.argv[1]](sys.argv[2])
