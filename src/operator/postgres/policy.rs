@@ -1,5 +1,5 @@
 //! The field `policy`. The core's table of keys gives both its schema and its reader. The field has no
-//! `read_weights`.
+//! `read_weights`, and no `follow`: the operator makes the first data itself.
 
 use regent_core::spec::{KeyKind, KeyValue, Mode, POLICY_KEYS, Policy, PolicyKey};
 use schemars::{Schema, SchemaGenerator, json_schema};
@@ -18,9 +18,13 @@ fn schema_of(key: &PolicyKey) -> Option<Value> {
     })
 }
 
+fn keys() -> impl Iterator<Item = &'static PolicyKey> {
+    POLICY_KEYS.iter().filter(|key| !key.name.starts_with("follow"))
+}
+
 pub fn schema(_: &mut SchemaGenerator) -> Schema {
     let mut properties = json!({});
-    for key in POLICY_KEYS {
+    for key in keys() {
         let Some(schema) = schema_of(key) else { continue };
         match key.path() {
             ("", name) => properties[name] = schema,
@@ -46,7 +50,7 @@ fn key_value(value: &Value) -> Option<KeyValue> {
 pub fn read(given: &Value) -> Result<Policy, String> {
     let mode = if given["mode"] == Mode::Lease.word() { Mode::Lease } else { Mode::Quorum };
     let mut policy = Policy::default_for(mode);
-    for key in POLICY_KEYS {
+    for key in keys() {
         let value = key.name.split('.').fold(given, |table, name| &table[name]);
         if let (KeyKind::Optional(_, add), Value::Object(_)) = (key.kind, value) {
             add(&mut policy);
