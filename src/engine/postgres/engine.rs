@@ -9,7 +9,7 @@ use regent_core::id::Epoch;
 use regent_core::role::Position;
 use tokio::time::{Instant, timeout_at};
 
-use super::auth::hba_rules;
+use super::auth::{borrowed, hba_rules};
 use super::clients::admission::{self, Doors};
 use super::clients::synchronous_commit;
 use super::config::managed::Managed;
@@ -20,13 +20,13 @@ use super::names::NAMES;
 use super::pgdata::{initdb, pg_control, pg_rewind, start};
 use super::replication::canary::CANARY;
 use super::replication::{
-    identify_system, logical_slots, replay, restart_lock, slots, standby, synchronous_standbys,
-    timeline_fork, wait_events,
+    identify_system, logical_slots, outside, replay, restart_lock, slots, standby,
+    synchronous_standbys, timeline_fork, wait_events,
 };
 use super::wal::{
     checkpoint, disk_probe, shutdown_checkpoint, switch_wal, timeline_history, waldump,
 };
-use super::{DeclaredSettings, basebackup, outside};
+use super::{DeclaredSettings, basebackup};
 use crate::checks::{Pending, Replay, Review};
 use crate::engine::{Engine, ServerProcess, Turn};
 use crate::error::{ChangeError, CommitError, DiskError, RebuildError, SqlError};
@@ -109,7 +109,7 @@ impl Engine for Postgres {
             epoch.incarnation, epoch.revision
         );
         let by = after(within);
-        outside::roles::make(self, by).await?;
+        borrowed::make(self, by).await?;
         let names = self
             .disk(|options, programs| {
                 Ok(Managed::load(&options.data_dir, programs.owner)?.get(NAMES).to_owned())
@@ -180,7 +180,7 @@ impl Engine for Postgres {
         within: Duration,
     ) -> Result<Duration, ChangeError> {
         let began = Instant::now();
-        outside::roles::make(self, began + within).await?;
+        borrowed::make(self, began + within).await?;
         synchronous_standbys::set(self, names, postmaster, began + within).await?;
         Ok(began.elapsed())
     }
@@ -414,7 +414,7 @@ impl Postgres {
         within: Duration,
     ) -> Result<SourceLine, SqlError> {
         match self.options.outside(&source.host, source.port) {
-            Some(it) => Ok(outside::source::line(&self.options, (source, &it), within).await?.0),
+            Some(it) => Ok(outside::line(&self.options, (source, &it), within).await?.0),
             None => identify_system::line(&self.options, source, within).await,
         }
     }

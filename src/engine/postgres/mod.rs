@@ -13,7 +13,6 @@
 //! | `wal` | records, timelines, checkpoints and the `restore_command` |
 //! | `pgdata`, `basebackup` | a directory without a server: `initdb`, start, `pg_rewind`, adoption; clones |
 //! | `archive`, `staging` | the site's backup program; the copy of a restore or an upgrade |
-//! | `outside` | a copy of a primary that Regent does not manage |
 //! | `compare` | the comparison of a server with its copies |
 //! | `site`, `partitions` | one site of a pair, and the check of its schema |
 //!
@@ -33,7 +32,6 @@ mod environment;
 mod instance;
 mod names;
 mod options;
-mod outside;
 pub mod partitions;
 mod pgdata;
 mod programs;

@@ -1,6 +1,7 @@
 //! Who may log in: `pg_hba.conf`, the passwords of Regent's roles, and TLS.
 
 pub(super) mod admit;
+pub(super) mod borrowed;
 pub(super) mod hba_rules;
 pub(crate) mod maps;
 mod old_roles;

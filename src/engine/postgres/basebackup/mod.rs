@@ -237,6 +237,9 @@ pub(super) async fn copy(
 ) -> Result<GenerationId, RebuildError> {
     let options = &pg.options;
     let origin = match origin::ask(options, source).await {
+        Ok(origin) if options.outside(&source.host, source.port).is_some() => {
+            Origin { spaces: layout::known_spaces(options), ..origin }
+        }
         Ok(origin) => origin,
         Err(error) => {
             tracing::warn!(
@@ -268,7 +271,7 @@ pub(super) async fn copy(
     if options.outside(&source.host, source.port).is_some() {
         let dir = layout.new.clone();
         pg.change(move |options, programs| {
-            super::outside::settings::fit(options, &dir, programs.owner)
+            super::config::foreign::fit(options, &dir, programs.owner)
         })
         .await?;
     }

@@ -10,7 +10,7 @@ use crate::error::SqlError;
 use crate::orders::Source;
 use crate::postgres::connection::link::{Link, get};
 use crate::postgres::options::Options;
-use crate::postgres::outside;
+use crate::postgres::replication::outside;
 
 /// A million files take some seconds to list.
 const WITHIN: Duration = Duration::from_secs(120);
@@ -79,12 +79,8 @@ pub(crate) async fn spaces(link: &Link, by: Instant) -> Result<Vec<Space>, SqlEr
 pub(super) async fn ask(options: &Options, source: &Source) -> Result<Origin, SqlError> {
     if let Some(it) = options.outside(&source.host, source.port) {
         // The replication login tells neither sizes nor tablespaces.
-        let (_, version) = outside::source::line(options, (source, &it), PATIENCE).await?;
-        return Ok(Origin {
-            version,
-            spaces: super::layout::known_spaces(options),
-            ..Origin::default()
-        });
+        let (_, version) = outside::line(options, (source, &it), PATIENCE).await?;
+        return Ok(Origin { version, ..Origin::default() });
     }
     let link = Link::reach(options, source, PATIENCE, Instant::now() + PATIENCE).await?;
     let by = Instant::now() + WITHIN;

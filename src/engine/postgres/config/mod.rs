@@ -5,6 +5,7 @@ pub(super) mod bypass;
 pub(super) mod conf_files;
 pub(super) mod declared;
 pub(super) mod declared_file;
+pub(super) mod foreign;
 pub(super) mod host_files;
 pub(crate) mod late_settings;
 pub(super) mod libraries;

@@ -6,6 +6,7 @@ use super::{durable, lock_files, marker, pg_control};
 use crate::error::DiskError;
 use crate::facts::Cluster;
 use crate::orders::{StartAs, StartCommand};
+use crate::postgres::auth::borrowed;
 use crate::postgres::auth::pg_hba;
 use crate::postgres::basebackup::{layout, owned};
 use crate::postgres::config::bypass;
@@ -14,7 +15,6 @@ use crate::postgres::connection::loopback;
 use crate::postgres::instance::Postgres;
 use crate::postgres::names::IN_USE;
 use crate::postgres::options::Options;
-use crate::postgres::outside::roles;
 use crate::postgres::programs::Programs;
 use crate::postgres::site;
 use crate::postgres::wal::{interrupted_promotion, pg_wal, timeline_history, waldump};
@@ -84,7 +84,7 @@ pub(crate) fn prepare(
             managed.store()?;
         }
     }
-    roles::admit(options, programs.owner)?;
+    borrowed::admit(options, programs.owner)?;
     pg_hba::put(options, None, programs.owner)?;
     durable::remove(&dir.join("recovery.signal"))?;
     durable::remove(&dir.join(site::PASSFILE))?;

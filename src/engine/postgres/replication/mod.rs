@@ -3,6 +3,7 @@
 pub(super) mod canary;
 pub(super) mod identify_system;
 pub(super) mod logical_slots;
+pub(super) mod outside;
 pub(super) mod protocol;
 pub(super) mod replay;
 pub(super) mod restart_lock;
