@@ -84,11 +84,17 @@ pub struct Kube {
     client: Client,
     namespace: String,
     cache: Arc<Cache>,
+    timeout: Duration,
 }
 
 impl Kube {
     pub fn new(client: Client, namespace: &str) -> Self {
-        Self { client, namespace: namespace.to_owned(), cache: Arc::default() }
+        Self { client, namespace: namespace.to_owned(), cache: Arc::default(), timeout: TIMEOUT }
+    }
+
+    /// With another limit for each request.
+    pub fn waiting(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
     }
 
     pub fn within(&self, namespace: &str) -> Self {
@@ -121,7 +127,8 @@ impl Kube {
     }
 
     async fn send(&self, request: axum::http::Request<Vec<u8>>) -> Result<Value> {
-        let answer = tokio::time::timeout(TIMEOUT, Box::pin(self.client.request(request))).await;
+        let answer =
+            tokio::time::timeout(self.timeout, Box::pin(self.client.request(request))).await;
         Ok(answer.map_err(|_| Error::other("the API server does not answer"))??)
     }
 

@@ -21,6 +21,10 @@ use crate::watch::Believes;
 /// only after some seconds. A router keeps the sessions of a host that leaves the table before that.
 const CUT_WITHIN: Duration = Duration::from_secs(15);
 
+/// A table that differs only in its revision is sent after this time, so a role change costs no further
+/// messages. It is shorter than each lease, so a node that loses its peers is not the first to send it.
+const REVISION_AFTER: Duration = Duration::from_secs(1);
+
 /// The rows of one service.
 struct Rows {
     service: Arc<Service>,
@@ -46,6 +50,8 @@ pub(super) struct Followed {
     pub looks_until: Option<Instant>,
     /// The former primary, and until when it stays in the table.
     former: Option<(InstanceName, Instant)>,
+    /// Since when followers have the table under an older revision.
+    behind_since: Option<Instant>,
     pub sender: watch::Sender<NewestTable>,
     /// When the table last changed.
     pub changed: Instant,
@@ -104,6 +110,7 @@ impl Followed {
             believed: None,
             looks_until: None,
             former: None,
+            behind_since: None,
             sender: watch::Sender::new(None),
             changed: Instant::now(),
         };
@@ -153,12 +160,16 @@ impl Followed {
         }
     }
 
-    /// Makes the table anew if belief has changed since it was made.
+    fn is_revision_due(&self) -> bool {
+        self.behind_since.is_some_and(|since| since.elapsed() >= REVISION_AFTER)
+    }
+
+    /// Makes the table again if belief has changed since it was made, or followers lack its revision.
     pub fn look(&mut self, name: &ServiceName, fits: &Fits, believes: &dyn Believes) {
         let is_left = self.former.as_ref().is_some_and(|(_, until)| Instant::now() >= *until);
         let differs =
             self.believed.is_some_and(|(session, told)| self.belief(session, believes) != told);
-        if is_left || differs {
+        if is_left || differs || self.is_revision_due() {
             self.make(name, fits, believes);
         }
     }
@@ -202,17 +213,24 @@ impl Followed {
             self.keep_former(&mut table);
             Arc::new(table)
         });
+        let is_due = self.is_revision_due();
         self.sender.send_if_modified(|told| {
-            let same = match (told.as_ref(), table.as_ref()) {
-                (Some(told), Some(table)) => table.says_the_same(told),
-                (None, None) => true,
-                _ => false,
+            let (same, is_behind) = match (told.as_ref(), table.as_ref()) {
+                (Some(told), Some(table)) => (table.says_the_same(told), table.at != told.at),
+                (None, None) => (true, false),
+                _ => (false, false),
             };
+            let is_sent = !same || is_behind && is_due;
+            self.behind_since =
+                (is_behind && !is_sent).then(|| self.behind_since.unwrap_or_else(Instant::now));
             if !same {
                 say(told.as_deref(), table.as_deref());
-                (*told, self.changed) = (table, Instant::now());
+                self.changed = Instant::now();
             }
-            !same
+            if is_sent {
+                *told = table;
+            }
+            is_sent
         });
     }
 }

@@ -159,6 +159,22 @@ fn a_table_has_the_revision_of_what_it_says_and_not_of_what_else_was_applied() {
 }
 
 /// Whether what was said before is to stand.
+#[tokio::test(start_paused = true)]
+async fn a_revision_that_changes_no_route_reaches_followers_a_second_later() {
+    let ((hub, belief), state) = (hub(), state());
+    belief.0.lock().insert(SessionId(5));
+    let mine = hub.follow(&state, &orders()).unwrap();
+    apply(&hub, &state, 10, vec![serves("a", 10)]);
+    let Change::Role(_, Some(mut role)) = serves("a", 10) else { panic!("no role") };
+    Arc::make_mut(&mut role).changed = Revision(12);
+    apply(&hub, &state, 12, vec![Change::Role(orders(), Some(role))]);
+    for revision in [10, 12] {
+        hub.sweep();
+        assert_eq!(mine.borrow().as_ref().unwrap().at.1, Revision(revision));
+        tokio::time::advance(std::time::Duration::from_secs(1)).await;
+    }
+}
+
 fn holds(told: &NewestTable) -> bool {
     let table = told.as_ref().unwrap();
     matches!(table.write, Write::Nobody(Closed::Unproven { holds: true }))

@@ -4,6 +4,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use regent_rpc::backoff::Backoff;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
@@ -21,8 +23,11 @@ use crate::object::name;
 
 /// The interval of timers and retries. A new table is handled at once.
 const TICK: Duration = Duration::from_millis(250);
-/// Another API server may answer the next attempt.
-const TIMEOUT: Duration = Duration::from_secs(2);
+/// Another API server may answer a second request.
+const AGAIN_AFTER: Duration = Duration::from_secs(2);
+/// The pause doubles between them, so the first request has 62 s. A webhook may hold a write for 30 s.
+const REQUESTS: u32 = 5;
+pub const LONGEST_REQUEST: Duration = Duration::from_secs(60);
 /// Two routers can disagree within one revision. Each repeats a write at most this often.
 const REPEAT_AFTER: Duration = Duration::from_secs(1);
 /// A conflict usually means that the other router was first, so the second attempt finds nothing to do.
@@ -106,9 +111,7 @@ impl Writer {
         if *version != self.watched_version {
             (self.slice, self.watched_version) = (watched.clone(), version.clone());
         }
-        let outcome = timeout(TIMEOUT, self.write(kube, wanted, pods)).await;
-        let outcome =
-            outcome.unwrap_or_else(|_| Err(Error::other("the API server does not answer")));
+        let outcome = self.write(kube, wanted, pods).await;
         if let (Err(error), false) = (&outcome, self.is_failing) {
             tracing::warn!(slice = name(watched), %error, "cannot write an EndpointSlice; retrying");
         }
@@ -132,10 +135,10 @@ impl Writer {
             {
                 break;
             }
-            match kube.replace(ENDPOINT_SLICE, next).await {
+            match patiently(|| kube.replace(ENDPOINT_SLICE, next.clone())).await {
                 Err(error) if error.is_conflict() => {
-                    self.slice =
-                        kube.get(ENDPOINT_SLICE, name(&self.slice)).await?.unwrap_or_default();
+                    let read = patiently(|| kube.get(ENDPOINT_SLICE, name(&next)));
+                    self.slice = read.await?.unwrap_or_default();
                 }
                 answer => {
                     (self.slice, self.written) = (answer?, Some((endpoints, began)));
@@ -148,6 +151,27 @@ impl Writer {
         }
         Ok(false)
     }
+}
+
+async fn patiently<T, F: Future<Output = Result<T>>>(send: impl FnMut() -> F) -> Result<T> {
+    let answer = first_answer(AGAIN_AFTER, send).await;
+    answer.unwrap_or_else(|| Err(Error::other("the API server does not answer")))
+}
+
+/// Repeats a request that gets no answer, and cancels none: it may only be slow. Each write names its
+/// `resourceVersion`, so at most one of them succeeds.
+pub(super) async fn first_answer<F: Future>(
+    pause: Duration,
+    mut send: impl FnMut() -> F,
+) -> Option<F::Output> {
+    let mut open = FuturesUnordered::new();
+    for at in 0..REQUESTS {
+        open.push(send());
+        if let Ok(answer) = timeout(pause * (1 << at), open.next()).await {
+            return answer;
+        }
+    }
+    None
 }
 
 /// The watch at one node. It has a task of its own, so a lost node delays nothing.

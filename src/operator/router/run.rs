@@ -15,7 +15,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use super::deploy::ROUTER;
-use super::follow::{Objects, Router, follow};
+use super::follow::{LONGEST_REQUEST, Objects, Router, follow};
 use super::slice;
 use crate::api::{ENDPOINT_SLICE, Kube, POD};
 use crate::error::{Error, Result};
@@ -77,7 +77,7 @@ async fn route(args: Args) -> Result<()> {
     let nodes = Client::new(&args.endpoints, tls.clone(), ClientOptions::default())
         .map_err(Error::other)?;
     let client = kube::Client::try_default().await?;
-    let kube = Kube::new(client.clone(), client.default_namespace());
+    let kube = Kube::new(client.clone(), client.default_namespace()).waiting(LONGEST_REQUEST);
     let own = format!("{COORDINATOR_LABEL}={}", args.coordinator);
     let mut pod_events = kube.watch(POD, &format!("{own},{INSTANCE_LABEL}"));
     let mut slice_events = kube.watch(ENDPOINT_SLICE, &format!("{own},{COMPONENT}={ROUTER}"));

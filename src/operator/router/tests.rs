@@ -88,10 +88,34 @@ fn the_first_write_of_a_failover_is_the_new_primary_although_a_node_is_silent() 
 #[test]
 fn the_service_is_emptied_after_two_seconds_or_for_a_switchover_that_waits() {
     let (mut rig, mut closed) = (Rig::new(), table(12, "", "bc"));
-    assert_eq!(rig.hear(&[0], closed.clone()) + &rig.after(1_999), "");
+    assert_eq!(rig.hear(&[0], closed.clone()) + &rig.after(5_000), "");
+    assert_eq!(rig.hear(&[1], closed.clone()) + &rig.after(1_999), "");
     assert_eq!(rig.after(1), "rw=");
     closed.routes.drains = true;
     assert_eq!(Rig::new().hear(&[0], closed), "rw=");
+}
+
+/// Nodes of the release before send no new revision while their routes stay.
+#[test]
+fn a_node_that_is_cut_off_with_a_higher_revision_empties_nothing_and_stops_no_change() {
+    let (mut rig, mut cut_off) = (Rig::new(), table(53, "", ""));
+    cut_off.routes.unproven = true;
+    assert_eq!(rig.hear(&[2], cut_off) + &rig.after(5_000), "");
+    assert_eq!(rig.hear(&[0, 1], table(10, "a", "b")) + &rig.after(2_000), "ro=b");
+}
+
+#[tokio::test]
+async fn a_slow_write_ends_and_a_lost_one_is_sent_again() {
+    let ms = Duration::from_millis;
+    let mut count = 0;
+    let slow = async || tokio::time::sleep(ms(100)).await;
+    assert!(super::follow::first_answer(ms(20), slow).await.is_some());
+    let lost_once = || {
+        count += 1;
+        tokio::time::sleep(ms(if count == 1 { 60_000 } else { 0 }))
+    };
+    assert!(super::follow::first_answer(ms(20), lost_once).await.is_some());
+    assert!(super::follow::first_answer(ms(1), std::future::pending::<()>).await.is_none());
 }
 
 #[test]

@@ -44,6 +44,10 @@ impl Table {
         (self.stamp.incarnation, self.routes.revision)
     }
 
+    fn epoch(&self) -> (u64, Option<v1::Epoch>) {
+        (self.stamp.incarnation_id, self.routes.epoch)
+    }
+
     fn route(&self, epoch: u64, instances: Vec<String>) -> Route {
         let v1::Stamp { incarnation, incarnation_id, .. } = self.stamp;
         Route { incarnation, incarnation_id, revision: self.routes.revision, epoch, instances }
@@ -77,14 +81,20 @@ impl View {
         let rank = |it: &&Table| {
             (it.position(), it.routes.write.is_some(), it.routes.holds, !it.routes.reads_unknown)
         };
-        let Some(best) = self.tables.iter().map(|it| &it.1).max_by_key(rank) else {
+        let tables = || self.tables.iter().map(|it| &it.1);
+        // A node that is cut off knows less than one that names the same epoch's primary.
+        let is_outdone = |one: &Table| {
+            let proves = |it: &Table| it.routes.write.is_some() && it.epoch() == one.epoch();
+            one.routes.unproven && tables().any(proves)
+        };
+        let Some(best) = tables().filter(|it| !is_outdone(it)).max_by_key(rank) else {
             self.closed_since = None;
             return Wanted::default();
         };
         let routes = &best.routes;
-        // A router that is cut off with a minority must not empty the Service for all other workers.
-        let is_closed =
-            routes.write.is_none() && !routes.holds && self.tables.len() > self.node_count / 2;
+        // A minority must not empty the Service for all workers.
+        let closes = |it: &&Table| it.routes.write.is_none() && !it.routes.holds;
+        let is_closed = closes(&best) && tables().filter(closes).count() > self.node_count / 2;
         let stays_closed = has_lasted(&mut self.closed_since, is_closed, EMPTY_AFTER, now);
         let write = match &routes.write {
             Some(primary) => best
