@@ -80,7 +80,9 @@ fn differing(pair: &Pair) -> Vec<String> {
     let out = pair.rig.cluster.verb(&["verify", "shop", "-o", "json"]);
     let report = serde_json::Deserializer::from_slice(&out.stdout).into_iter::<Value>().next();
     let report = report.unwrap_or_else(|| panic!("{}", said(&out))).unwrap();
-    assert_eq!(report["left_out"], Value::Array(Vec::new()), "{report:#}");
+    // Only the rows of this table are left out, because it is not replicated.
+    let left_out = report["left_out"].as_array().unwrap().iter().map(|it| &it["object"]);
+    assert_eq!(Vec::from_iter(left_out), ["app: d.t"], "{report:#}");
     let all = report["differences"].as_array().unwrap().iter();
     all.map(|it| it["object"].as_str().unwrap().to_owned()).collect()
 }
