@@ -45,6 +45,7 @@ pub const DEPLOYMENT: Kind = Kind::new("apps/v1", "Deployment", "deployments");
 pub const BUDGET: Kind = Kind::new("policy/v1", "PodDisruptionBudget", "poddisruptionbudgets");
 pub const ENDPOINT_SLICE: Kind =
     Kind::new("discovery.k8s.io/v1", "EndpointSlice", "endpointslices");
+pub const BINDING: Kind = Kind::new("rbac.authorization.k8s.io/v1", "RoleBinding", "rolebindings");
 pub const LEASE: Kind = Kind::new("coordination.k8s.io/v1", "Lease", "leases");
 pub const POSTGRES: Kind = Kind::new("regent.example.org/v1alpha1", "Postgres", "postgreses");
 pub const COORDINATOR: Kind =
@@ -189,15 +190,23 @@ impl Kube {
         wanted["metadata"]["labels"][MANAGED_BY] = OPERATOR.into();
         wanted["metadata"]["annotations"][APPLIED] = object::digest(&wanted).into();
         let cached = self.cached(kind).await?.iter().find(|it| name(it) == name(&wanted)).cloned();
+        let forms = |of: &Value| [object::digest(&wanted), object::content_digest(of)];
         let present = match cached {
             Some(present) if object::contains(&present, &wanted) => return Ok(present),
+            Some(present) if self.cache.is_rewritten(uid(&present), &forms(&present)) => {
+                return Ok(present);
+            }
             Some(present) => Some(present),
             None => self.get(kind, name(&wanted)).await?,
         };
         refuse_foreign(present, &wanted)?;
         let options = PatchParams::apply(OPERATOR).force();
-        self.write(kind, self.path(kind).patch(name(&wanted), &options, &Patch::Apply(&wanted))?)
-            .await
+        let request = self.path(kind).patch(name(&wanted), &options, &Patch::Apply(&wanted))?;
+        let stored = self.write(kind, request).await?;
+        if !object::contains(&stored, &wanted) {
+            self.cache.note_rewritten(uid(&stored), forms(&stored));
+        }
+        Ok(stored)
     }
 
     /// A conflict with an object of another owner is an error that names the fix.
@@ -227,6 +236,24 @@ impl Kube {
             self.path(kind).patch(name, &PatchParams::default(), &Patch::Merge(&patch))?,
         )
         .await
+    }
+
+    /// Returns whether the object has changed.
+    pub async fn set_finalizer(
+        &self,
+        (kind, object): (Kind, &Value),
+        finalizer: &str,
+        is_wanted: bool,
+    ) -> Result<bool> {
+        if object::has_finalizer(object, finalizer) == is_wanted {
+            return Ok(false);
+        }
+        let mut all = object::items(object, "/metadata/finalizers").to_vec();
+        all.retain(|it| it != finalizer);
+        all.extend(is_wanted.then(|| finalizer.into()));
+        let metadata =
+            json!({ "resourceVersion": object["metadata"]["resourceVersion"], "finalizers": all });
+        self.patch(kind, name(object), json!({ "metadata": metadata })).await.map(|_| true)
     }
 
     /// Annotates a pod with a Secret's version. A change makes the kubelet update the files at once.

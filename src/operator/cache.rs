@@ -12,12 +12,18 @@ use serde_json::Value;
 
 /// Bounds the harm of a watch that hangs.
 const MAX_AGE: Duration = Duration::from_secs(30);
+/// Entries outlive their objects. A forgotten one costs one more write.
+const MAX_REWRITTEN: usize = 10_000;
 
 /// The plural of a kind, and a namespace.
 pub type Key = (&'static str, String);
 
 #[derive(Default)]
-pub struct Cache(Mutex<BTreeMap<Key, Entry>>);
+pub struct Cache(Mutex<BTreeMap<Key, Entry>>, Mutex<BTreeMap<String, Rewritten>>);
+
+/// An object that the API server has stored in another form than it was applied in, such as `1Gi` for
+/// `1024Mi`: the digests of the manifest and of the result.
+pub type Rewritten = [String; 2];
 
 #[derive(Default)]
 struct Entry {
@@ -42,6 +48,18 @@ impl Cache {
         if let Some(entry) = self.0.lock().get_mut(key).filter(|it| it.change_count == ticket.0) {
             entry.list = Some((Instant::now(), list));
         }
+    }
+
+    pub fn note_rewritten(&self, uid: &str, forms: Rewritten) {
+        let mut all = self.1.lock();
+        if all.len() >= MAX_REWRITTEN {
+            all.clear();
+        }
+        all.insert(uid.to_owned(), forms);
+    }
+
+    pub fn is_rewritten(&self, uid: &str, forms: &Rewritten) -> bool {
+        self.1.lock().get(uid) == Some(forms)
     }
 
     pub fn invalidate(&self, key: &Key) {

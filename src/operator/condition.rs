@@ -40,7 +40,7 @@ impl Condition {
 
     pub fn is_warning(&self) -> bool {
         match self.kind.as_str() {
-            "Stalled" | "ApprovalNeeded" => self.status == "True",
+            "Stalled" | "ApprovalNeeded" | "Unapplied" => self.status == "True",
             "Reconciling" | "Paused" => false,
             _ => self.status != "True",
         }

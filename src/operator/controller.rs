@@ -14,6 +14,7 @@ use serde_json::json;
 use crate::api::{self, Kind, Kube};
 use crate::election::Election;
 use crate::error::{Error, Result};
+use crate::guards::{self, Guards};
 use crate::{coordinator, health, object, postgres};
 
 const RETRY: Duration = Duration::from_secs(2);
@@ -42,6 +43,9 @@ pub struct Args {
     /// Watch only these namespaces [default: all]
     #[arg(long = "namespace", env = "REGENT_NAMESPACES", value_delimiter = ',')]
     namespaces: Vec<String>,
+    /// The RoleBinding that gives the operator its rights in each watched namespace
+    #[arg(long)]
+    role_binding: Option<String>,
     /// The namespace of the Lease [default: that of the pod or of the kubeconfig]
     #[arg(long, env = "POD_NAMESPACE")]
     lease_namespace: Option<String>,
@@ -59,6 +63,7 @@ pub struct Context {
     pub image: String,
     pub memories: postgres::Memories,
     pub links: coordinator::Links,
+    pub guards: Guards,
 }
 
 pub async fn run(args: Args) -> Result<()> {
@@ -68,7 +73,8 @@ pub async fn run(args: Args) -> Result<()> {
     let kube = Kube::new(client, &home);
     let identity = args.identity.unwrap_or_else(|| format!("{:016x}", rand::random::<u64>()));
     let mut election = Election::new(kube.clone(), identity);
-    let context = Arc::new(Context { image: args.image, ..Context::default() });
+    let guards = Guards::new(args.role_binding);
+    let context = Arc::new(Context { image: args.image, guards, ..Context::default() });
     let mut namespaces = args.namespaces;
     namespaces.retain(|it| !it.is_empty());
     if namespaces.is_empty() {
@@ -100,11 +106,21 @@ fn duties(
     let mut duties = vec![kube.clone().follow(api::WORKER).boxed()];
     for namespace in namespaces {
         duties.extend(FOLLOWED.map(|kind| kube.within(namespace).follow(kind).boxed()));
+        if !namespace.is_empty() {
+            duties.push(release_rights(kube.within(namespace), context.clone()).boxed());
+        }
         for kind in [api::COORDINATOR, api::POSTGRES] {
             duties.push(control(kube.within(namespace), kind, context.clone()));
         }
     }
     duties
+}
+
+/// The last resource of a namespace may have gone just before the operator ended.
+async fn release_rights(kube: Kube, context: Arc<Context>) {
+    if let Err(error) = context.guards.update(&kube).await {
+        tracing::warn!(namespace = kube.namespace(), %error, "cannot check the finalizers");
+    }
 }
 
 fn control(kube: Kube, kind: Kind, context: Arc<Context>) -> BoxFuture<'static, ()> {
@@ -128,10 +144,11 @@ async fn reconcile(
     context: Arc<Context>,
 ) -> Result<Action> {
     let resource = json!(*resource);
-    if kind == api::COORDINATOR && object::is_deleted(&resource) {
+    let kube = kube.within(object::text(&resource, "/metadata/namespace"));
+    context.guards.update(&kube).await?;
+    if kind == api::COORDINATOR && guards::is_gone(&resource) {
         return Ok(Action::await_change());
     }
-    let kube = kube.within(object::text(&resource, "/metadata/namespace"));
     let pause = if kind == api::POSTGRES {
         postgres::reconcile(&context, &kube, &resource).boxed().await?
     } else {

@@ -12,10 +12,12 @@ mod controller;
 mod coordinator;
 mod election;
 mod error;
+mod guards;
 mod health;
 mod object;
 mod postgres;
 mod router;
+mod volume;
 mod workload;
 
 use std::io::Write as _;

@@ -47,6 +47,10 @@ pub fn is_deleted(object: &Value) -> bool {
     !object["metadata"]["deletionTimestamp"].is_null()
 }
 
+pub fn has_finalizer(object: &Value, finalizer: &str) -> bool {
+    items(object, "/metadata/finalizers").iter().any(|it| it == finalizer)
+}
+
 pub fn is_ready(pod: &Value) -> bool {
     let says_ready = |it: &Value| it["type"] == "Ready" && it["status"] == "True";
     !is_deleted(pod) && items(pod, "/status/conditions").iter().any(says_ready)
@@ -69,6 +73,13 @@ pub fn digest(value: &Value) -> String {
     let mut sorted = value.clone();
     sorted.sort_all_objects();
     Sha256::digest(sorted.to_string())[..8].iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Of the parts that the operator applies. A new status does not change it.
+pub fn content_digest(object: &Value) -> String {
+    let metadata = ["labels", "annotations", "ownerReferences"].map(|it| &object["metadata"][it]);
+    let content = ["spec", "data", "rules", "subjects"].map(|it| &object[it]);
+    digest(&json!([metadata, content]))
 }
 
 pub fn secret_text(secret: &Value, key: &str) -> Option<String> {

@@ -6,7 +6,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::object::{ZONE_LABEL, items, name, text};
+use crate::object::{ZONE_LABEL, digest, items, name, text, without_nulls};
 
 /// A volume of each pod.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -108,7 +108,17 @@ impl PodTemplate {
     }
 }
 
-pub fn claim(metadata: Value, storage: &Storage) -> Value {
+/// The annotation of a claim with [`Storage::digest`]. It also tells when a field was removed.
+pub const MADE_FROM: &str = "regent.example.org/storage";
+
+impl Storage {
+    pub fn digest(&self) -> String {
+        digest(&without_nulls(json!(self)))
+    }
+}
+
+pub fn claim(mut metadata: Value, storage: &Storage) -> Value {
+    metadata["annotations"][MADE_FROM] = storage.digest().into();
     json!({ "metadata": metadata, "spec": {
         "accessModes": [storage.access_mode.as_deref().unwrap_or("ReadWriteOncePod")],
         "storageClassName": storage.storage_class_name,

@@ -13,7 +13,7 @@ def rights(objects: list[Object]) -> set[tuple[str, str, str]]:
     found = set()
     for binding in of_kind(objects, "RoleBinding", "ClusterRoleBinding"):
         namespace, role = binding["metadata"].get("namespace", ""), binding["roleRef"]
-        for rule in roles[role["kind"], namespace, role["name"]]["rules"]:
+        for rule in roles[role["kind"], namespace if role["kind"] == "Role" else "", role["name"]]["rules"]:
             found |= {(namespace, resource, verb) for resource in rule["resources"] for verb in rule["verbs"]}
     return found
 

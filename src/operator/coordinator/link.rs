@@ -14,7 +14,7 @@ use crate::api::{COORDINATOR, Kube};
 use crate::certificates::{self, Files, Request};
 use crate::controller::Context;
 use crate::error::{Error, Result};
-use crate::object;
+use crate::{guards, object};
 
 /// A client that is unused for this long is dropped, such as that of a deleted Coordinator.
 const IDLE: Duration = Duration::from_secs(60);
@@ -42,7 +42,7 @@ struct Kept {
 
 pub async fn connect(context: &Context, kube: &Kube, name: &str) -> Result<Link> {
     let all = kube.cached(COORDINATOR).await?;
-    let found = all.iter().find(|it| object::name(it) == name && !object::is_deleted(it));
+    let found = all.iter().find(|it| object::name(it) == name && !guards::is_gone(it));
     let missing = || {
         Error::other(format!("spec.coordinator: create the Coordinator {name} in this namespace"))
     };

@@ -14,8 +14,9 @@ use crate::api::{BUDGET, CLAIM, CONFIG_MAP, COORDINATOR, Kube, SERVICE, STATEFUL
 use crate::certificates::{self, Request};
 use crate::controller::Context;
 use crate::error::Result;
-use crate::object::{annotation, bytes, text};
-use crate::router;
+use crate::object::{annotation, is_deleted};
+use crate::volume::{self, Resize};
+use crate::{guards, router};
 
 /// Pauses between passes. The state of the nodes is no object that the operator could watch.
 const BUSY: Duration = Duration::from_millis(700);
@@ -37,6 +38,12 @@ pub async fn reconcile(context: &Context, kube: &Kube, object: &Value) -> Result
     let pass = Pass { context, kube, object, of, image };
     let mut outcome = Outcome { is_paused: of.spec.paused, ..Outcome::default() };
 
+    if is_deleted(object) {
+        let users = guards::users(&kube.cached(crate::api::POSTGRES).await?, object).join(", ");
+        let fix =
+            "delete them. Or set spec.paused, and create the Coordinator again: its data stays";
+        outcome.stall("InUse", format!("it is deleted, and works on for {users}; {fix}"));
+    }
     let rotation = outcome.note(certificates::maintain(kube, of, object).boxed().await);
     let mut facts = pass.read_objects().boxed().await?;
     let has_services = outcome.note(pass.apply_services(&mut facts).boxed().await).is_some();
@@ -93,7 +100,7 @@ impl Pass<'_> {
         outcome.note(self.kube.apply(BUDGET, manifests::budget(self.of, NODE, all_but_one)).await);
         for slot in &facts.slots {
             outcome.note(self.apply_node(facts, slot).boxed().await);
-            self.grow(slot, outcome).await;
+            self.fit_claim(slot, outcome).await;
         }
         for (slot, step) in plan::plan(facts) {
             outcome.note(self.act(facts, slot, step).boxed().await);
@@ -123,27 +130,22 @@ impl Pass<'_> {
         Ok(())
     }
 
-    async fn grow(&self, slot: &Slot, outcome: &mut Outcome) {
-        let bound = slot
-            .usable_claim()
-            .filter(|it| !it.is_deleted && it.object["status"]["phase"] == "Bound");
-        let Some(claim) = bound else { return };
-        let (name, size) = (claim.name(), &self.of.spec.storage.size);
-        let requested = text(&claim.object, "/spec/resources/requests/storage");
-        if bytes(size) < bytes(requested) {
-            outcome.stall(
-                "StorageRefused",
-                format!("spec.storage.size: {name} cannot shrink; set {requested}"),
-            );
-        } else if bytes(size) > bytes(requested) {
-            let patch = json!({ "spec": { "resources": { "requests": { "storage": size } } } });
-            if let Err(error) = self.kube.patch(CLAIM, name, patch).await {
-                let fix = format!("set {requested}, or delete the claim to replace the node");
-                outcome.stall("StorageRefused", format!("spec.storage.size: {error}; {fix}"));
+    async fn fit_claim(&self, slot: &Slot, outcome: &mut Outcome) {
+        let Some(claim) = slot.usable_claim().filter(|it| !it.is_deleted) else { return };
+        let (claim, storage) = (&claim.object, &self.of.spec.storage);
+        if volume::is_misfit(claim, storage) {
+            outcome.note(self.kube.delete(CLAIM, claim).await);
+        } else if claim["status"]["phase"] == "Bound" {
+            match outcome.note(volume::resize(self.kube, claim, &storage.size).await).flatten() {
+                Some(Resize::Refused(why)) => {
+                    outcome.stall("StorageRefused", format!("spec.storage.size: {why}"));
+                }
+                Some(Resize::Waits(why)) => outcome.waits = outcome.waits.take().or(Some(why)),
+                None => {
+                    let kept = volume::kept_value(claim, storage);
+                    outcome.unapplied = outcome.unapplied.take().or(kept);
+                }
             }
-        }
-        if bytes(text(&claim.object, "/status/capacity/storage")) < bytes(size) {
-            outcome.waits.get_or_insert(format!("waiting for the volume of {name} to grow"));
         }
     }
 }

@@ -35,7 +35,8 @@ const DURATION: &str = "^[1-9][0-9]{0,4}[hms]$";
     {
         "rule": "has(self.issuerRef) ? has(oldSelf.issuerRef) && self.issuerRef == oldSelf.issuerRef \
                  : !has(oldSelf.issuerRef)",
-        "message": "issuerRef cannot change, because running pods would not trust the new issuer",
+        "message": "issuerRef cannot change, because running pods would not trust the new issuer; \
+                    create another Coordinator, and move each database by spec.source",
     },
     {
         "rule": "!has(self.issuerRef) || duration(self.certificates.lifetime) >= duration('1h')",
@@ -55,7 +56,8 @@ pub struct Spec {
     pub image: Option<String>,
     /// The timing of elections: lan for zones of one region, fast for one building, wan for regions.
     #[schemars(extend("enum" = ["lan", "fast", "wan"], "x-kubernetes-validations" = [
-        { "rule": "self == oldSelf", "message": "the profile cannot change" },
+        { "rule": "self == oldSelf", "message": "the profile cannot change; \
+            create another Coordinator, and move each database by spec.source" },
     ]))]
     pub profile: String,
     pub storage: Storage,

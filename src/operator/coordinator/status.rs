@@ -20,6 +20,8 @@ pub struct Outcome {
     pub is_paused: bool,
     pub stalled: Option<Finding>,
     pub waits: Option<String>,
+    /// A claim keeps a former value of `storage`.
+    pub unapplied: Option<String>,
     /// Those of the routers and the command lines.
     pub deployments: Vec<Value>,
 }
@@ -98,13 +100,17 @@ pub fn conditions(facts: &Facts, status: &Status, outcome: &Outcome) -> Vec<Cond
         None => Condition::new(kind, false, good, ""),
     };
     let unready = unready(facts, status, outcome);
-    vec![
+    let mut all = vec![
         unless("Ready", "MajorityAnswers", unready.clone()),
         unless("Protected", "SurvivesAnyWorker", unready.or_else(|| unprotected(facts, outcome))),
         when("Reconciling", "Idle", stalled.clone().or(work)),
         when("Stalled", "NoObstacle", stalled),
         when("Paused", "Active", paused),
-    ]
+    ];
+    let unapplied =
+        |why| Condition::new("Unapplied", true, "ValueKept", format!("spec.storage.{why}"));
+    all.extend(outcome.unapplied.as_ref().map(unapplied));
+    all
 }
 
 fn unready(facts: &Facts, status: &Status, outcome: &Outcome) -> Option<Finding> {

@@ -4,7 +4,7 @@
 //! each acknowledged write.
 
 use regent_core::id::ServiceName;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::manifests::{FINALIZER, Owner};
 use super::plan::WHILE_DELETED;
@@ -14,11 +14,7 @@ use crate::api::{self, Kind, Kube};
 use crate::controller::Context;
 use crate::coordinator;
 use crate::error::{Error, Result};
-use crate::object::{INSTANCE_LABEL, ROLE_LABEL, items, label, name, text, uid};
-
-fn has_finalizer(object: &Value, finalizer: &str) -> bool {
-    items(object, "/metadata/finalizers").iter().any(|it| it == finalizer)
-}
+use crate::object::{INSTANCE_LABEL, ROLE_LABEL, has_finalizer, items, label, name, text, uid};
 
 /// Returns whether the object has changed.
 pub async fn set_finalizer(
@@ -27,15 +23,7 @@ pub async fn set_finalizer(
     object: &Value,
     is_wanted: bool,
 ) -> Result<bool> {
-    if has_finalizer(object, FINALIZER) == is_wanted {
-        return Ok(false);
-    }
-    let mut all = items(object, "/metadata/finalizers").to_vec();
-    all.retain(|it| it != FINALIZER);
-    all.extend(is_wanted.then(|| FINALIZER.into()));
-    let metadata =
-        json!({ "resourceVersion": object["metadata"]["resourceVersion"], "finalizers": all });
-    kube.patch(kind, name(object), json!({ "metadata": metadata })).await.map(|_| true)
+    kube.set_finalizer((kind, object), FINALIZER, is_wanted).await
 }
 
 pub async fn finish(context: &Context, kube: &Kube, owner: Owner<'_>) -> Result<()> {
@@ -85,7 +73,8 @@ pub async fn finish(context: &Context, kube: &Kube, owner: Owner<'_>) -> Result<
     }
     super::passwords::release(kube, owner).await?;
     context.memories.forget(uid(owner.0));
-    set_finalizer(kube, api::POSTGRES, owner.0, false).await.map(drop)
+    set_finalizer(kube, api::POSTGRES, owner.0, false).await?;
+    context.guards.update(kube).await
 }
 
 /// Otherwise the nodes would answer the primary's stop with a switchover.

@@ -11,6 +11,7 @@ use regent_rpc::convert::words::{InstanceState, Run};
 use regent_rpc::pb::v1;
 use serde_json::Value;
 
+use super::manifests::FINALIZER;
 use super::pod::{INPUTS, REGENT_IMAGE, REPLACED_SIDECAR};
 use super::record::{Member, Record};
 use crate::object::{
@@ -157,6 +158,9 @@ impl Instance {
         let row = nodes.row(name);
         let quarantine = row.map(|it| it.quarantined.clone()).filter(|it| !it.is_empty());
         let set = named(&objects.sets, name);
+        // The operator itself replaces a claim that has never had a volume.
+        let is_lost =
+            |it: &Value| is_deleted(it) && (row.is_some() || object::has_finalizer(it, FINALIZER));
         let has_slow_fence = seen.slowest_fence_ms > seen.fence_budget_ms;
         Self {
             name: name.to_owned(),
@@ -168,7 +172,7 @@ impl Instance {
             lacks_claim: record
                 .claims(name)
                 .iter()
-                .any(|it| named(&objects.claims, it).map_or(row.is_some(), is_deleted)),
+                .any(|it| named(&objects.claims, it).map_or(row.is_some(), is_lost)),
             is_primary: nodes.role.holder == name,
             state: quarantine
                 .as_ref()

@@ -15,7 +15,7 @@ const STAGING_PORT: u16 = 5532;
 /// On a claim, it keeps another volume from taking the name while a pod could start with the old `volume_id`.
 /// On the resource, it lets the operator stop the pods in order and release the claims.
 /// On the Secret with the passwords, it lets the operator undo a deletion.
-pub const FINALIZER: &str = "regent.example.org/volumes";
+pub const FINALIZER: &str = crate::guards::VOLUMES;
 
 /// The resource, as the owner of objects.
 #[derive(Clone, Copy)]

@@ -61,6 +61,8 @@ pub enum Next {
     Wait(String),
     /// A person must act: a reason for the condition, and its message.
     Stall(&'static str, String),
+    /// An existing object keeps a former value of a field. Nothing waits for that.
+    Unapplied(String),
 }
 
 /// What each concern needs, the most urgent first. The shell does the first step. Empty: all is as wanted.
@@ -211,7 +213,8 @@ impl Facts<'_> {
         let healthy_count = self.standbys().filter(|it| it.is_healthy()).count();
         let message = format!(
             "the worker of {} is being drained, and the service needs this standby; \
-             repair another one, or raise spec.instances",
+             repair another one, raise spec.instances, or set spec.policy.on_too_few_sync to degrade, \
+             which lets commits go on without a standby",
             drained.name
         );
         (healthy_count <= needed_standbys(self.nodes))

@@ -12,7 +12,8 @@ use super::status::Report;
 use super::{declaration, pod, pooler, probe};
 use crate::api::{self, Kind};
 use crate::error::{Error, Result};
-use crate::object::{self, COMPONENT, INSTANCE_LABEL, ROLE_LABEL, bytes, is_deleted, label, text};
+use crate::object::{self, COMPONENT, INSTANCE_LABEL, ROLE_LABEL, is_deleted, label};
+use crate::volume::{self, Resize};
 use crate::workload::{self, Storage};
 use crate::{certificates, router};
 
@@ -196,6 +197,11 @@ impl Pass<'_> {
             }
             return Ok(None);
         };
+        if nodes.row(instance).is_none() && volume::is_misfit(claim, storage) {
+            set_finalizer(self.kube, api::CLAIM, claim, false).await?;
+            self.kube.delete(api::CLAIM, claim).await?;
+            return Ok(Some(Next::Wait(format!("making the claim {name} again by spec.{field}"))));
+        }
         if is_deleted(claim) {
             return Ok(None);
         }
@@ -203,25 +209,14 @@ impl Pass<'_> {
         if claim["status"]["phase"] != "Bound" {
             return Ok(None);
         }
-        let (size, requested) = (&storage.size, text(claim, "/spec/resources/requests/storage"));
-        let refused = |why: String| {
-            let message = format!("spec.{field}.size: {why}; set it back to {requested}");
-            Ok(Some(Next::Stall("StorageRefused", message)))
-        };
-        if bytes(size) < bytes(requested) {
-            return refused(format!("the claim {name} cannot shrink"));
-        }
-        if bytes(size) > bytes(requested) {
-            let patch = json!({ "spec": { "resources": { "requests": { "storage": size } } } });
-            match self.kube.patch(api::CLAIM, name, patch).await {
-                Err(error) if matches!(error.code(), Some(403 | 422)) => {
-                    return refused(error.to_string());
-                }
-                outcome => outcome?,
-            };
-        }
-        let grows = bytes(text(claim, "/status/capacity/storage")) < bytes(size);
-        Ok(grows.then(|| Next::Wait(format!("the volume of the claim {name} has not grown yet"))))
+        Ok(match volume::resize(self.kube, claim, &storage.size).await? {
+            Some(Resize::Refused(why)) => {
+                Some(Next::Stall("StorageRefused", format!("spec.{field}.size: {why}")))
+            }
+            Some(Resize::Waits(why)) => Some(Next::Wait(why)),
+            None => volume::kept_value(claim, storage)
+                .map(|why| Next::Unapplied(format!("spec.{field}.{why}"))),
+        })
     }
 
     async fn pooler(&self) -> Result<Option<Next>> {

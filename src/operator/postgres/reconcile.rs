@@ -56,7 +56,11 @@ pub async fn reconcile(context: &Context, kube: &Kube, resource: &Value) -> Resu
     report.open.extend(status::outage(resource, jiff::Timestamp::now()));
     let status = report.status(&spec);
     kube.set_status(api::POSTGRES, resource, json!(status), &status.conditions).await?;
-    Ok(if report.open.is_empty() { AT_REST } else { AT_WORK })
+    Ok(if report.open.iter().all(|it| matches!(it, Next::Unapplied(_))) {
+        AT_REST
+    } else {
+        AT_WORK
+    })
 }
 
 impl Report {

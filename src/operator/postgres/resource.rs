@@ -82,16 +82,15 @@ pub struct Spec {
     pub paused: bool,
 }
 
+const NEW_RESOURCE: &str = "it cannot change; create another Postgres, whose spec.source names this one. \
+    Without data, delete this one with its claims and Secrets, and create it again";
+
 fn rules() -> Value {
     let rule = |path, rule, message| json!({ "fieldPath": path, "rule": rule, "message": message });
     json!([
-        rule(".coordinator", "self.coordinator == oldSelf.coordinator", "it cannot change"),
+        rule(".coordinator", "self.coordinator == oldSelf.coordinator", NEW_RESOURCE),
         rule(".bootstrap", "self.bootstrap == oldSelf.bootstrap", "it cannot change; use SQL"),
-        rule(
-            ".walStorage",
-            "has(self.walStorage) == has(oldSelf.walStorage)",
-            "it cannot be added or removed"
-        ),
+        rule(".walStorage", "has(self.walStorage) == has(oldSelf.walStorage)", NEW_RESOURCE),
         rule(
             ".instances",
             "self.instances > 1 || self.policy.mode == 'lease'",

@@ -83,6 +83,10 @@ impl Report {
                 .map(|kind| Condition::new(kind, None, "NoAnswer", silence)),
         });
         all.extend(spec.backup.as_ref().map(|_| self.backed_up()));
+        all.extend(self.open.iter().find_map(|it| match it {
+            Next::Unapplied(why) => Some(Condition::new("Unapplied", true, "ValueKept", why)),
+            _ => None,
+        }));
         let stall = self.open.iter().find_map(|it| match it {
             Next::Stall(reason, message) => Some((*reason, message.as_str())),
             _ => None,

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::api::{BUDGET, DEPLOYMENT, ENDPOINT_SLICE, Kind, Kube};
+use crate::api::{BINDING, BUDGET, DEPLOYMENT, ENDPOINT_SLICE, Kind, Kube};
 use crate::certificates::{self, Request};
 use crate::coordinator::manifests::{self, MONITOR_PORT};
 use crate::coordinator::{Coordinator, Link};
@@ -14,7 +14,6 @@ use crate::workload;
 pub const ROUTER: &str = "router";
 const ACCOUNT: Kind = Kind::new("v1", "ServiceAccount", "serviceaccounts");
 const ROLE: Kind = Kind::new("rbac.authorization.k8s.io/v1", "Role", "roles");
-const BINDING: Kind = Kind::new("rbac.authorization.k8s.io/v1", "RoleBinding", "rolebindings");
 
 pub async fn deploy(
     kube: &Kube,

@@ -52,9 +52,12 @@ def node_returns_empty() -> None:
 
 @scenario()
 def coordinator_returns() -> None:
-    """A deleted Coordinator finds its cluster again, also without the Services of its nodes."""
+    """A Coordinator in use is deleted only on purpose. It finds its cluster again, also without its Services."""
     old, before = kube.get("coordinators", "regent"), voters()
     with undisturbed(ORDERS):
+        said = shell("! kubectl delete coordinator regent --cascade=foreground --wait=false 2>&1")
+        expect("databases use this Coordinator" in said, said)
+        kube.patch("coordinators", "regent", {"paused": True})
         shell(f"kubectl delete coordinator regent && kubectl delete services -l {NODES}")
         wait("the end of the nodes", lambda: not kube.select("pods", NODES))
         kube.call("POST", "coordinators", "", old | {"metadata": {"name": "regent"}, "status": None})

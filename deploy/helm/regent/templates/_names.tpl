@@ -23,3 +23,7 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- .Values.image.tag | default .Chart.AppVersion }}
 {{- with .Values.image.digest }}@{{ . }}{{ end }}
 {{- end }}
+
+{{- define "regent.bindingName" -}}
+{{ include "regent.globalName" . }}:namespace
+{{- end }}

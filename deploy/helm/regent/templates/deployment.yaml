@@ -43,6 +43,9 @@ spec:
             {{- range .Values.watchNamespaces }}
             - --namespace={{ . }}
             {{- end }}
+            {{- if .Values.watchNamespaces }}
+            - {{ print "--role-binding=" (include "regent.bindingName" .) | quote }}
+            {{- end }}
           env:
             - name: POD_NAME
               valueFrom:

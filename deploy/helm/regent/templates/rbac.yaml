@@ -68,8 +68,8 @@ metadata:
 
 {{- /* A grant without a namespace holds in the whole cluster. */}}
 {{- $grants := list (dict "rules" "workers") (dict "rules" "lease" "namespace" .Release.Namespace) }}
-{{- range .Values.watchNamespaces | default (list "") }}
-{{- $grants = append $grants (dict "rules" "watched" "namespace" .) }}
+{{- if not .Values.watchNamespaces }}
+{{- $grants = append $grants (dict "rules" "watched") }}
 {{- end }}
 
 {{- range $grants }}
@@ -89,4 +89,29 @@ metadata: {{- toYaml $metadata | nindent 2 }}
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: {{ $kind }}, name: {{ quote $name }} }
 subjects:
   - { kind: ServiceAccount, name: {{ include "regent.name" $ }}, namespace: {{ quote $.Release.Namespace }} }
+{{- end }}
+
+{{- /* The role lies outside of the watched namespaces. While one of them is deleted, the operator holds its
+binding by a finalizer, and so keeps the rights to remove its other finalizers. */}}
+{{- if .Values.watchNamespaces }}
+{{- $name := include "regent.bindingName" . }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ quote $name }}
+  labels: {{- include "regent.labels" . | nindent 4 }}
+rules: {{- include "regent.rules.watched" . }}
+{{- range .Values.watchNamespaces }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: {{ quote $name }}
+  namespace: {{ quote . }}
+  labels: {{- include "regent.labels" $ | nindent 4 }}
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ quote $name }} }
+subjects:
+  - { kind: ServiceAccount, name: {{ include "regent.name" $ }}, namespace: {{ quote $.Release.Namespace }} }
+{{- end }}
 {{- end }}

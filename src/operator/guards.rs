@@ -1,0 +1,98 @@
+//! Finalizers on the objects that databases need: their Coordinator, and the operator's own rights.
+//!
+//! Kubernetes deletes the objects of a namespace in no order. A RoleBinding that is being deleted still
+//! grants its rights, so its finalizer lets the operator remove all others first.
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+use serde_json::Value;
+
+use crate::api::{BINDING, COORDINATOR, Kube, POSTGRES};
+use crate::error::Result;
+use crate::object::{has_finalizer, is_deleted, name, text};
+
+/// The finalizer of a `Postgres`.
+pub const VOLUMES: &str = "regent.example.org/volumes";
+/// The chart's admission policy refuses the deletion of a Coordinator that has it.
+pub const IN_USE: &str = "regent.example.org/in-use";
+
+#[derive(Default)]
+pub struct Guards {
+    /// The RoleBinding of the operator in each watched namespace. `None`: its rights are cluster-wide.
+    binding: Option<String>,
+    /// Whether it has the finalizer, by namespace.
+    is_held: Mutex<BTreeMap<String, bool>>,
+}
+
+fn counts(database: &Value) -> bool {
+    !is_deleted(database) || has_finalizer(database, VOLUMES)
+}
+
+/// The names of the databases that use a Coordinator.
+pub fn users<'a>(databases: &'a [Value], coordinator: &Value) -> Vec<&'a str> {
+    let uses = |it: &&Value| counts(it) && text(it, "/spec/coordinator") == name(coordinator);
+    databases.iter().filter(uses).map(name).collect()
+}
+
+/// `paused` is the way to delete a Coordinator on purpose. An object that is being deleted takes no new
+/// finalizer.
+fn is_guarded(databases: &[Value], coordinator: &Value) -> bool {
+    !users(databases, coordinator).is_empty()
+        && coordinator["spec"]["paused"] != true
+        && (!is_deleted(coordinator) || has_finalizer(coordinator, IN_USE))
+}
+
+/// A deleted Coordinator works on while databases use it.
+pub fn is_gone(coordinator: &Value) -> bool {
+    is_deleted(coordinator) && !has_finalizer(coordinator, IN_USE)
+}
+
+impl Guards {
+    pub fn new(binding: Option<String>) -> Self {
+        Self { binding, ..Self::default() }
+    }
+
+    /// At rest it sends no request. The rights come first and go last.
+    pub async fn update(&self, kube: &Kube) -> Result<()> {
+        let databases = kube.cached(POSTGRES).await?;
+        let is_needed = databases.iter().any(counts);
+        if is_needed {
+            self.hold_rights(kube, true).await?;
+        }
+        for it in kube.cached(COORDINATOR).await?.iter() {
+            kube.set_finalizer((COORDINATOR, it), IN_USE, is_guarded(&databases, it)).await?;
+        }
+        if is_needed { Ok(()) } else { self.hold_rights(kube, false).await }
+    }
+
+    async fn hold_rights(&self, kube: &Kube, is_wanted: bool) -> Result<()> {
+        let is_done = self.is_held.lock().get(kube.namespace()) == Some(&is_wanted);
+        let Some(binding) = self.binding.as_ref().filter(|_| !is_done) else { return Ok(()) };
+        let found = kube.get(BINDING, binding).await?;
+        if let Some(found) = found.filter(|it| !(is_wanted && is_deleted(it))) {
+            kube.set_finalizer((BINDING, &found), IN_USE, is_wanted).await?;
+        }
+        self.is_held.lock().insert(kube.namespace().to_owned(), is_wanted);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_coordinator_is_guarded_until_its_last_database_has_stopped_or_it_is_paused() {
+        let database = |metadata| [json!({ "metadata": metadata, "spec": { "coordinator": "a" } })];
+        let of =
+            |name, paused| json!({ "metadata": { "name": name }, "spec": { "paused": paused } });
+        let stops = database(json!({ "deletionTimestamp": "now", "finalizers": [VOLUMES] }));
+        assert!(is_guarded(&database(json!({})), &of("a", false)));
+        assert!(is_guarded(&stops, &of("a", false)));
+        assert!(!is_guarded(&stops, &of("b", false)) && !is_guarded(&stops, &of("a", true)));
+        assert!(!is_guarded(&database(json!({ "deletionTimestamp": "now" })), &of("a", false)));
+    }
+}
