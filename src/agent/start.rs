@@ -26,6 +26,7 @@ use crate::guard::{Guard, guard_options};
 use crate::link::{self, Speaker};
 use crate::notes::Notes;
 use crate::peer_probe::Sights;
+use crate::postgres::catalog;
 use crate::postgres::options::engine_options;
 use crate::report::Report;
 use crate::roster::Roster;
@@ -269,7 +270,13 @@ async fn assemble(
     )));
     let verifications = crate::verify::Verifications::default();
     tasks.spawn(erased(verifications.work(postgres.clone(), reports.clone())));
-    let cutovers = cutovers(&config, postgres, &guard, &beat, &reports, &mut tasks);
+    let cutovers = cutovers(&config, postgres.clone(), &guard, &beat, &reports, &mut tasks);
+    if let Some(source) = &config.postgres.passfile_source {
+        let (file, page) = (source.with_file_name(catalog::FILE), Arc::clone(&page));
+        let (guard, beat, reports) = (guard.clone(), beat.clone(), reports.clone());
+        let keeper = catalog::Keeper { postgres, guard, file, beat, page, reports };
+        tasks.spawn(erased(keeper.run(cutovers.situation.subscribe())));
+    }
     let outside = crate::outside::start(&engine, &guard, &reports, &mut tasks);
     let status = Status::new(Arc::clone(&page), config.state_dir.join("status.json"));
     if !config.hooks.role.is_empty() {
@@ -378,7 +385,7 @@ fn cutovers(
     if let Some(every_ms) = config.backup.as_ref().and_then(|it| it.every_ms) {
         tasks.spawn(erased(crate::postgres::backup::schedule(
             postgres.clone(),
-            every_ms,
+            (every_ms, config.postgres.passfile_source.clone()),
             heard.clone(),
         )));
     }

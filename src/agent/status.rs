@@ -137,6 +137,10 @@ pub struct Page {
     pub rests: bool,
     /// The SHA-256 of the loaded file `tls.ca`.
     pub bundle: Option<String>,
+    /// The major version of a server that serves.
+    pub major: Option<u32>,
+    /// The id of the declared catalog, while it is in force on this primary.
+    pub catalog: Option<String>,
     /// How far a standby has replayed its WAL.
     pub replayed: u64,
     /// When the nodes last renewed the session, in seconds since 1970; 0: never.

@@ -89,6 +89,14 @@ pub fn of_agent(page: &Page) -> String {
         let help = "Always 1; the label is the SHA-256 of the loaded file of authorities";
         say("regent_tls_bundle_info", help, ("sha256", digest.clone()), 1);
     }
+    if let Some(major) = page.major {
+        let help = "Always 1; the label is the major version of PostgreSQL";
+        say("regent_instance_postgres_info", help, ("major", major.to_string()), 1);
+    }
+    if let Some(id) = &page.catalog {
+        let help = "Always 1; the label names the declared catalog that is in force";
+        say("regent_instance_catalog_info", help, ("id", id.clone()), 1);
+    }
     encode(&registry)
 }
 

@@ -1,5 +1,6 @@
 //! `regent agent backup`, and the same on the schedule of `backup.every_ms`.
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -18,6 +19,8 @@ use crate::step_error::failed;
 const SETTLE: Duration = Duration::from_secs(10);
 /// The longest pause between two looks at the backups, or two failed attempts.
 const LOOK_AGAIN: Duration = Duration::from_secs(3_600);
+/// Beside `postgres.passfile_source`: a time in each line, in milliseconds since 1970 (docs/adr/0046).
+const TIMES: &str = "backup-times";
 
 /// What `regent agent backup` has done.
 #[derive(Clone, Debug)]
@@ -71,16 +74,18 @@ pub async fn back_up(
     take(&Postgres::new(engine_options(config))?, unless_after).await
 }
 
-/// While this instance is the primary, takes a backup whenever the newest one is older than `every_ms`.
+/// While this instance is the primary, takes a backup whenever the newest one is older than `every_ms`, or than
+/// a time of [`TIMES`] that has passed.
 pub(crate) async fn schedule(
     postgres: Arc<Postgres>,
-    every_ms: u64,
+    (every_ms, passfile_source): (u64, Option<PathBuf>),
     mut situation: watch::Receiver<Situation>,
 ) {
+    let times = passfile_source.map(|it| it.with_file_name(TIMES));
     let is_primary = |now: &Situation| now.serves_as == Some(Run::Primary);
     while situation.wait_for(is_primary).await.is_ok() {
         tokio::select! {
-            () = keep_recent(&postgres, every_ms) => {}
+            () = keep_recent(&postgres, every_ms, times.as_deref()) => {}
             changed = situation.wait_for(|now| !is_primary(now)) => if changed.is_err() {
                 return;
             }
@@ -88,13 +93,30 @@ pub(crate) async fn schedule(
     }
 }
 
-async fn keep_recent(postgres: &Postgres, every_ms: u64) {
-    let (mut pause, mut backoff) = (SETTLE, SETTLE);
+fn now_ms() -> u64 {
+    crate::local::millis(UNIX_EPOCH.elapsed().unwrap_or_default())
+}
+
+/// The newest of the listed times that has passed, or 0.
+async fn last_due_ms(times: Option<&Path>) -> u64 {
+    let Some(times) = times else { return 0 };
+    let (text, now_ms) = (tokio::fs::read_to_string(times).await.unwrap_or_default(), now_ms());
+    text.lines().filter_map(|it| it.parse().ok()).filter(|it| *it <= now_ms).max().unwrap_or(0)
+}
+
+async fn keep_recent(postgres: &Postgres, every_ms: u64, times: Option<&Path>) {
+    let (mut pause, mut backoff, mut due_ms) = (SETTLE, SETTLE, 0);
     loop {
-        tokio::time::sleep(pause.clamp(SETTLE, LOOK_AGAIN)).await;
-        let now_ms = crate::local::millis(UNIX_EPOCH.elapsed().unwrap_or_default());
-        let oldest = WallMs(now_ms.saturating_sub(every_ms));
-        (pause, backoff) = match take(postgres, Some(oldest)).await {
+        let (until, known_ms) = (tokio::time::Instant::now() + pause.min(LOOK_AGAIN), due_ms);
+        loop {
+            tokio::time::sleep(SETTLE).await;
+            due_ms = last_due_ms(times).await;
+            if due_ms != known_ms || tokio::time::Instant::now() >= until {
+                break;
+            }
+        }
+        let oldest = WallMs(now_ms().saturating_sub(every_ms));
+        (pause, backoff) = match take(postgres, Some(oldest.max(WallMs(due_ms)))).await {
             Ok(Taken::NotPrimary) => (SETTLE, SETTLE),
             Ok(Taken::Recent(backup)) => (Duration::from_millis(backup.ended.0 - oldest.0), SETTLE),
             Ok(Taken::New(backup)) => {

@@ -41,6 +41,9 @@ fn judge(me: &str, declared: &Declared) -> Verdict {
     if !declared.is_new || declared.holder().is_some() {
         return Verdict::Skip("the service has had a primary".to_owned());
     }
+    if declared.has_source {
+        return Verdict::Skip("the service follows an outside primary".to_owned());
+    }
     if declared.instances.iter().find(|it| it.priority > 0).is_none_or(|first| first.name != me) {
         return Verdict::Skip("another instance is declared first".to_owned());
     }
@@ -124,6 +127,7 @@ mod tests {
         assert_eq!(verdict(|_, _| {}), Verdict::Make);
         for skipped in [
             verdict(|it, _| it.is_new = false),
+            verdict(|it, _| it.has_source = true),
             verdict(|_, role| role.holder = "a".into()),
             verdict(|_, role| role.instances[0].data = Some(v1::DataIdentity::default())),
             verdict(|it, _| it.instances.reverse()),

@@ -4,6 +4,7 @@
 pub(crate) mod adopt;
 pub(crate) mod backup;
 pub(crate) mod bootstrap;
+pub(crate) mod catalog;
 pub(crate) mod check;
 pub(crate) mod init;
 pub(crate) mod old_roles;

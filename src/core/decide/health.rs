@@ -19,7 +19,8 @@ use crate::time::{Micros, Reading};
 /// A new leader hears all agents within this time. Before, it would take a healthy instance for silent.
 const HEARD_WITHIN: Micros = Micros::from_ms(2_000);
 /// Conditions that stand in the way of no role change.
-const HARMLESS: [ConditionKind; 18] = [
+const HARMLESS: [ConditionKind; 19] = [
+    ConditionKind::CatalogDiffers,
     ConditionKind::PeerUnreachable,
     ConditionKind::BackupDamaged,
     ConditionKind::ArchiveUnreadable,

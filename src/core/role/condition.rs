@@ -96,6 +96,8 @@ pub enum ConditionKind {
     RpoBlocks,
     /// The instance cannot follow the outside primary; the detail says why.
     SourceFault,
+    /// The primary refuses a declared role, database or extension; the detail says why.
+    CatalogDiffers,
     /// A kind that only a later release knows.
     Other,
 }
@@ -142,6 +144,7 @@ worded!(ConditionKind {
     PeerUnreachable = "peer_unreachable",
     RpoBlocks = "rpo_blocks",
     SourceFault = "source_fault",
+    CatalogDiffers = "catalog_differs",
     Other = "other",
 });
 

@@ -8,6 +8,7 @@
 //! | `connection` | sessions, logins and the facts of a running server |
 //! | `config` | settings: Regent's, the service's and the site's, and reloads |
 //! | `auth` | `pg_hba.conf`, passwords and TLS |
+//! | `catalog` | the declared roles, databases and extensions |
 //! | `clients` | letting clients in and keeping them out; the health that they meet |
 //! | `replication` | standbys, promotion, `synchronous_standby_names` and slots |
 //! | `wal` | records, timelines, checkpoints and the `restore_command` |
@@ -23,6 +24,7 @@ mod archive;
 mod auth;
 mod basebackup;
 mod capabilities;
+mod catalog;
 mod clients;
 mod compare;
 mod config;
@@ -45,6 +47,7 @@ pub use crate::capability::Served;
 pub use crate::orders::DeclaredSettings;
 pub use archive::{Backup, Breach, Listing};
 pub use auth::ssl::TlsFiles;
+pub use catalog::Catalog;
 pub use connection::{dsn, probe_table};
 pub use environment::Environment;
 pub use instance::Postgres;

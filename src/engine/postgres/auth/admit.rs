@@ -71,6 +71,34 @@ impl Postgres {
         postmaster: &dyn ServerProcess,
         by: Instant,
     ) -> Result<Link, ChangeError> {
+        let mut config = self.over_socket(role)?;
+        let login = async {
+            match Link::connect(config.dbname("postgres"), by).await {
+                Err(error) if error.answer().is_some() => {
+                    Link::connect(config.dbname(SPARE), by).await.map_err(|_| error)
+                }
+                other => other,
+            }
+        };
+        self.under_rule(role, login, postmaster, by).await
+    }
+
+    /// The same in one database. A rule costs two reloads, so the site's own rules are tried first.
+    pub(crate) async fn log_in_to(
+        &self,
+        (role, database): (&str, &str),
+        postmaster: &dyn ServerProcess,
+        by: Instant,
+    ) -> Result<Link, ChangeError> {
+        let mut config = self.over_socket(role)?;
+        config.dbname(database);
+        match Link::connect(&config, by).await {
+            Ok(link) => Ok(link),
+            Err(_) => self.under_rule(role, Link::connect(&config, by), postmaster, by).await,
+        }
+    }
+
+    fn over_socket(&self, role: &str) -> Result<Config, ChangeError> {
         let Some(socket_dir) = &self.options.socket_dir else {
             return Err(DiskError::Setting("the server has no socket".to_owned()).into());
         };
@@ -79,14 +107,19 @@ impl Postgres {
         let mut config = Config::new();
         config.host_path(socket_dir).port(self.options.port);
         config.user(role).application_name("regent").options(settings);
+        Ok(config)
+    }
+
+    async fn under_rule(
+        &self,
+        role: &str,
+        login: impl Future<Output = Result<Link, SqlError>>,
+        postmaster: &dyn ServerProcess,
+        by: Instant,
+    ) -> Result<Link, ChangeError> {
         let login = async {
             self.put_rule(Purpose::Agent, Some(role), postmaster, by).await?;
-            match Link::connect(config.dbname("postgres"), by).await {
-                Err(error) if error.answer().is_some() => {
-                    Ok(Link::connect(config.dbname(SPARE), by).await.map_err(|_| error)?)
-                }
-                other => Ok(other?),
-            }
+            Ok(login.await?)
         };
         let link = login.await;
         self.put_rule(Purpose::Agent, None, postmaster, by).await?;

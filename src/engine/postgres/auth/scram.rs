@@ -1,4 +1,4 @@
-//! SCRAM verifiers of Regent's own roles.
+//! SCRAM verifiers: those of Regent's own roles, and whether a stored one belongs to a password.
 //!
 //! A usual verifier has thousands of rounds. They slow down an attacker that guesses a password
 //! which a person chose. Regent's passwords are 256 random bits: no attacker guesses them at any
@@ -7,12 +7,14 @@
 //! The rounds would only cost time. Each proof that needs a fresh session waits for them, and so
 //! does each standby that comes back to a new primary. So these verifiers have one round.
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use sha2::{Digest, Sha256};
 
 use crate::orders::Secret;
 
 const BLOCK: usize = 64;
-const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+/// A role can store its own verifier, and more rounds would keep the agent busy.
+const MAX_ROUNDS: u32 = 1 << 20;
 
 /// The hexadecimal digits of a [`Secret::random`]: a shorter one was put into the file by people.
 const RANDOM: usize = 64;
@@ -30,12 +32,35 @@ pub(crate) fn of_people(secret: &Secret) -> String {
     postgres_protocol::password::scram_sha_256(secret.0.as_bytes())
 }
 
+/// Whether `stored`, as `pg_authid` has it, is a verifier of this password.
+pub(crate) fn is_of(stored: &str, secret: &Secret) -> bool {
+    let again = || {
+        let (rounds, rest) = stored.strip_prefix("SCRAM-SHA-256$")?.split_once(':')?;
+        let salt = BASE64_STANDARD.decode(rest.split_once('$')?.0).ok()?;
+        let rounds = rounds.parse().ok().filter(|it| *it <= MAX_ROUNDS)?;
+        // PostgreSQL takes a password as it is if SASLprep refuses it.
+        let prepared = stringprep::saslprep(&secret.0);
+        Some(derive(prepared.as_deref().unwrap_or(&secret.0), &salt, rounds))
+    };
+    again().is_some_and(|it| it == stored)
+}
+
 fn verifier_of(secret: &Secret, salt: [u8; 16]) -> String {
-    // PBKDF2 of one round is one HMAC over the salt and the number of the first block.
-    let salted = hmac(secret.0.as_bytes(), &[&salt[..], &1u32.to_be_bytes()].concat());
+    derive(&secret.0, &salt, 1)
+}
+
+/// RFC 5802, with the first block of PBKDF2.
+fn derive(password: &str, salt: &[u8], rounds: u32) -> String {
+    let mut round = hmac(password.as_bytes(), &[salt, &1u32.to_be_bytes()].concat());
+    let mut salted = round;
+    for _ in 1..rounds {
+        round = hmac(password.as_bytes(), &round);
+        salted.iter_mut().zip(round).for_each(|(sum, byte)| *sum ^= byte);
+    }
     let stored = Sha256::digest(hmac(&salted, b"Client Key"));
     let server = hmac(&salted, b"Server Key");
-    format!("SCRAM-SHA-256$1:{}${}:{}", base64(&salt), base64(&stored), base64(&server))
+    let [salt, stored, server] = [salt, &stored, &server].map(|it| BASE64_STANDARD.encode(it));
+    format!("SCRAM-SHA-256${rounds}:{salt}${stored}:{server}")
 }
 
 /// RFC 2104.
@@ -48,20 +73,6 @@ fn hmac(key: &[u8], message: &[u8]) -> [u8; 32] {
     let with = |pad: u8| padded.map(|byte| byte ^ pad);
     let inner = Sha256::new().chain_update(with(0x36)).chain_update(message).finalize();
     Sha256::new().chain_update(with(0x5c)).chain_update(inner).finalize().into()
-}
-
-fn base64(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len().div_ceil(3) * 4);
-    for three in bytes.chunks(3) {
-        let at = |index: usize| u32::from(three.get(index).copied().unwrap_or(0));
-        let bits = at(0) << 16 | at(1) << 8 | at(2);
-        for place in 0..4 {
-            let digit = (bits >> (18 - 6 * place)) & 63;
-            let letter = ALPHABET[digit as usize] as char;
-            text.push(if place > three.len() { '=' } else { letter });
-        }
-    }
-    text
 }
 
 #[cfg(test)]
@@ -81,12 +92,12 @@ mod tests {
     }
 
     #[test]
-    fn base64_is_that_of_rfc_4648() {
-        for (text, coded) in
-            [("f", "Zg=="), ("fo", "Zm8="), ("foo", "Zm9v"), ("foobar", "Zm9vYmFy")]
-        {
-            assert_eq!(base64(text.as_bytes()), coded);
+    fn a_stored_verifier_belongs_to_its_password_only() {
+        for password in ["plain", "with\u{a0}space", "\u{7}bell"].map(Secret::of) {
+            let stored = of_people(&password);
+            assert!(is_of(&stored, &password) && !is_of(&stored, &Secret::of("other")), "{stored}");
         }
+        assert!(!is_of("md50123", &Secret::of("plain")));
     }
 
     #[test]

@@ -1,0 +1,133 @@
+//! Declared roles, databases and extensions (docs/adr/0046). `plan` compares, and this file asks the server.
+//!
+//! A catalog that is in force causes no write: a write would abort a logical upgrade.
+
+mod plan;
+
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout_at};
+
+pub use self::plan::Catalog;
+use self::plan::{Database, Found, FoundRole};
+use super::connection::link::{self, Link, get};
+use super::instance::Postgres;
+use super::task;
+use crate::engine::ServerProcess;
+use crate::error::{ChangeError, SqlError};
+
+const WITHIN: Duration = Duration::from_secs(10);
+/// A new database copies its template, and an extension may load much data.
+const STATEMENT_WITHIN: Duration = Duration::from_secs(600);
+/// No verifier may reach a log or a statistic, and no client may queue behind a lock that the agent awaits.
+const SESSION: &str = "SET log_statement = 'none'; SET log_min_duration_statement = -1;
+  SET log_min_duration_sample = -1; SET log_transaction_sample_rate = 0;
+  SET log_min_error_statement = 'panic'; SET pg_stat_statements.track_utility = off;
+  SET pgaudit.log = 'none'; SET statement_timeout = '10min'; SET lock_timeout = '2s'";
+const ROLES: &str = "SELECT rolname::text AS name, rolpassword, rolconnlimit, oid = 10 AS is_first,
+    ARRAY[rolcanlogin, rolsuper, rolcreatedb, rolcreaterole, rolreplication, rolbypassrls] AS flags,
+    ARRAY(SELECT DISTINCT pg_get_userbyid(roleid)::text FROM pg_auth_members WHERE member = r.oid) AS groups
+  FROM pg_authid r";
+const DATABASES: &str =
+    "SELECT datname::text AS name, pg_get_userbyid(datdba)::text AS value FROM pg_database";
+const EXTENSIONS: &str = "SELECT extname::text AS name, extversion AS value FROM pg_extension";
+
+impl Postgres {
+    /// Puts the catalog in force, and returns a sentence for each part that the server refuses.
+    /// `None`: this is no open primary.
+    ///
+    /// # Errors
+    /// When the server does not answer, or refuses its first superuser.
+    pub async fn keep_catalog(
+        &self,
+        catalog: &Catalog,
+        postmaster: &dyn ServerProcess,
+    ) -> Result<Option<Vec<String>>, ChangeError> {
+        let by = Instant::now() + WITHIN;
+        let ask =
+            "SELECT pg_is_in_recovery() AS is_standby, pg_get_userbyid(10)::text AS superuser";
+        let row = self.monitor(by).await?.row("ask for the first superuser", ask, by).await?;
+        // D8: a closed primary takes no other write before that of its epoch.
+        if get(&row, "is_standby")? || link::lets_clients_in(&self.options, by).await? != Some(true)
+        {
+            return Ok(None);
+        }
+        let superuser: &str = get(&row, "superuser")?;
+        let session = async |database: &str| {
+            let by = Instant::now() + WITHIN;
+            let link = self.log_in_to((superuser, database), postmaster, by).await?;
+            run(&link, SESSION).await?;
+            Ok::<_, ChangeError>(link)
+        };
+        let link = session("postgres").await?;
+        let (roles, databases) = (read_roles(&link).await?, read(&link, DATABASES).await?);
+        let declared = catalog.clone();
+        let changes = task::beside(move || declared.changes(&roles, &databases)).await;
+        let mut refusals = carry_out(&link, changes).await?;
+        let present = read(&link, DATABASES).await?;
+        let is_due = |it: &&Database| !it.extensions.is_empty() && present.contains_key(&it.name);
+        for database in catalog.databases.iter().filter(|it| !it.absent).filter(is_due) {
+            match session(&database.name).await {
+                Ok(link) => {
+                    let changes = database.extension_changes(&read(&link, EXTENSIONS).await?);
+                    refusals.extend(carry_out(&link, changes).await?);
+                }
+                Err(ChangeError::Sql(error)) if error.answer().is_some() => {
+                    refusals.push(format!("database {}: {}", database.name, error.words()));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(Some(refusals))
+    }
+}
+
+async fn run(link: &Link, sql: &str) -> Result<(), SqlError> {
+    let what = "change the catalog";
+    let done = timeout_at(Instant::now() + STATEMENT_WITHIN, link.execute(what, sql)).await;
+    done.map_err(|_| SqlError::TimedOut(what))?
+}
+
+/// One refused change keeps no other from its turn.
+async fn carry_out(link: &Link, changes: Vec<plan::Change>) -> Result<Vec<String>, SqlError> {
+    let mut refusals = Vec::new();
+    for plan::Change { object, action, sql } in changes {
+        let why = match sql {
+            Err(why) => why.to_owned(),
+            Ok(sql) => match run(link, &sql).await {
+                Ok(()) => {
+                    tracing::info!(object, action, "the catalog differed; changed it");
+                    continue;
+                }
+                Err(SqlError::Statement { source, .. }) if source.as_db_error().is_some() => {
+                    let said = source.as_db_error().map(|it| (it.message(), it.detail()));
+                    let (message, detail) = said.unwrap_or_default();
+                    [message].into_iter().chain(detail).collect::<Vec<_>>().join(": ")
+                }
+                Err(error) => return Err(error),
+            },
+        };
+        refusals.push(format!("{object}: {why}"));
+    }
+    Ok(refusals)
+}
+
+async fn read(link: &Link, sql: &str) -> Result<Found<String>, SqlError> {
+    let rows = link.rows("read the catalog", sql, Instant::now() + WITHIN).await?;
+    rows.iter().map(|row| Ok((get(row, "name")?, get(row, "value")?))).collect()
+}
+
+async fn read_roles(link: &Link) -> Result<Found<FoundRole>, SqlError> {
+    let rows = link.rows("read the roles", ROLES, Instant::now() + WITHIN).await?;
+    let role = |row| {
+        let found = FoundRole {
+            verifier: get(row, "rolpassword")?,
+            connection_limit: get(row, "rolconnlimit")?,
+            is_first: get(row, "is_first")?,
+            flags: get(row, "flags")?,
+            groups: get(row, "groups")?,
+        };
+        Ok((get(row, "name")?, found))
+    };
+    rows.iter().map(role).collect()
+}

@@ -1,0 +1,276 @@
+//! The statements that lead from a server's roles, databases and extensions to the declared ones.
+//!
+//! An object that the catalog does not name stays. No statement has `FORCE`, and no `DROP` has `CASCADE`.
+
+use std::collections::BTreeMap;
+
+use postgres_protocol::escape::{escape_identifier as name, escape_literal as literal};
+use serde::Deserialize;
+
+use crate::orders::Secret;
+use crate::postgres::auth::scram;
+use crate::postgres::names::{AGENT, REPLICATION, REWIND};
+
+/// In the order of [`FoundRole::flags`].
+const FLAGS: [&str; 6] =
+    ["login", "superuser", "createdb", "createrole", "replication", "bypassrls"];
+
+/// The file `catalog.json`. It has passwords, so it has no `Debug`.
+#[derive(Clone, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Catalog {
+    /// The writer's name for this content. The agent shows it when the catalog is in force.
+    pub id: String,
+    roles: Vec<Role>,
+    pub(super) databases: Vec<Database>,
+}
+
+#[derive(Clone, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Role {
+    name: String,
+    absent: bool,
+    /// The role has these of [`FLAGS`], and no others. `None`: its flags stay, and no role is created.
+    flags: Option<Vec<String>>,
+    connection_limit: Option<i32>,
+    /// The role is a member of these roles, and of no others.
+    in_roles: Option<Vec<String>>,
+    password: Option<String>,
+}
+
+#[derive(Clone, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Database {
+    pub name: String,
+    pub absent: bool,
+    owner: Option<String>,
+    /// These two count only at the creation.
+    encoding: Option<String>,
+    locale: Option<String>,
+    pub extensions: Vec<Extension>,
+}
+
+#[derive(Clone, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Extension {
+    name: String,
+    absent: bool,
+    version: Option<String>,
+    /// It counts only at the creation.
+    schema: Option<String>,
+}
+
+/// The server's objects of one kind, by name.
+pub(super) type Found<T> = BTreeMap<String, T>;
+
+#[derive(Clone, Default)]
+pub(super) struct FoundRole {
+    pub verifier: Option<String>,
+    pub connection_limit: i32,
+    /// The superuser that `initdb` has made.
+    pub is_first: bool,
+    pub flags: Vec<bool>,
+    pub groups: Vec<String>,
+}
+
+pub(super) struct Change {
+    pub object: String,
+    pub action: &'static str,
+    /// The statement, or why there is none.
+    pub sql: Result<String, &'static str>,
+}
+
+fn change(object: &str, action: &'static str, sql: String) -> Change {
+    Change { object: object.to_owned(), action, sql: Ok(sql) }
+}
+
+fn clause(word: &str, value: Option<&String>, quote: fn(&str) -> String) -> String {
+    value.map(|it| format!(" {word} {}", quote(it))).unwrap_or_default()
+}
+
+impl Catalog {
+    /// Roles come before their members and databases, and go after them. `owners` has the databases.
+    pub(super) fn changes(&self, roles: &Found<FoundRole>, owners: &Found<String>) -> Vec<Change> {
+        let (absent, present): (Vec<_>, Vec<_>) = self.roles.iter().partition(|it| it.absent);
+        let own = |it: &&Role| it.change(roles.get(&it.name));
+        let mut all = Vec::from_iter(present.iter().filter_map(own));
+        all.extend(present.iter().flat_map(|it| it.memberships(roles.get(&it.name))));
+        all.extend(self.databases.iter().filter_map(|it| it.change(owners.get(&it.name))));
+        all.extend(absent.iter().filter_map(own));
+        all
+    }
+}
+
+impl Role {
+    fn is_reserved(&self, found: Option<&FoundRole>) -> bool {
+        found.is_some_and(|it| it.is_first) || [AGENT, REPLICATION, REWIND].contains(&&*self.name)
+    }
+
+    fn change(&self, found: Option<&FoundRole>) -> Option<Change> {
+        let (object, role) = (format!("role {}", self.name), name(&self.name));
+        if self.is_reserved(found) {
+            let sql = Err("Regent needs this role as it is; declare another one");
+            return Some(Change { object, action: "keep", sql });
+        }
+        if self.absent {
+            return found.map(|_| change(&object, "drop", format!("DROP ROLE {role}")));
+        }
+        let mut words = String::new();
+        for (at, flag) in FLAGS.iter().enumerate() {
+            let wanted = self.flags.as_ref().map(|all| all.iter().any(|it| it == flag));
+            let has = found.is_some_and(|it| it.flags.get(at) == Some(&true));
+            if wanted.is_some_and(|wanted| wanted != has) {
+                words += &format!(" {}{flag}", if has { "no" } else { "" });
+            }
+        }
+        let limit = found.map_or(-1, |it| it.connection_limit);
+        if let Some(wanted) = self.connection_limit.filter(|it| *it != limit) {
+            words += &format!(" CONNECTION LIMIT {wanted}");
+        }
+        let stored = found.and_then(|it| it.verifier.as_deref()).unwrap_or_default();
+        let password = self.password.as_deref().map(Secret::of);
+        if let Some(new) = password.filter(|it| !scram::is_of(stored, it)) {
+            words += &format!(" PASSWORD {}", literal(&scram::of_people(&new)));
+        }
+        match found {
+            None if self.flags.is_none() => None,
+            None => Some(change(&object, "create", format!("CREATE ROLE {role}{words}"))),
+            Some(_) if words.is_empty() => None,
+            Some(_) => Some(change(&object, "alter", format!("ALTER ROLE {role}{words}"))),
+        }
+    }
+
+    fn memberships(&self, found: Option<&FoundRole>) -> Vec<Change> {
+        let Some(wanted) = self.in_roles.as_ref().filter(|_| !self.is_reserved(found)) else {
+            return Vec::new();
+        };
+        let (object, role) = (format!("role {}", self.name), name(&self.name));
+        let has = found.map_or(&[][..], |it| &it.groups);
+        let grant = |it: &String| change(&object, "grant", format!("GRANT {} TO {role}", name(it)));
+        let revoke =
+            |it: &String| change(&object, "revoke", format!("REVOKE {} FROM {role}", name(it)));
+        let grants = wanted.iter().filter(|it| !has.contains(it)).map(grant);
+        grants.chain(has.iter().filter(|it| !wanted.contains(it)).map(revoke)).collect()
+    }
+}
+
+impl Database {
+    fn change(&self, owner: Option<&String>) -> Option<Change> {
+        let (object, database) = (format!("database {}", self.name), name(&self.name));
+        let (action, sql) = match owner {
+            _ if self.absent => owner.map(|_| ("drop", format!("DROP DATABASE {database}")))?,
+            Some(owner) => {
+                let wanted = self.owner.as_ref().filter(|it| *it != owner)?;
+                ("alter", format!("ALTER DATABASE {database} OWNER TO {}", name(wanted)))
+            }
+            None => {
+                let own = clause("ENCODING", self.encoding.as_ref(), literal)
+                    + &clause("LOCALE", self.locale.as_ref(), literal);
+                // Only `template0` allows another encoding or locale.
+                let template = if own.is_empty() { "" } else { " TEMPLATE template0" };
+                let owner = clause("OWNER", self.owner.as_ref(), name);
+                ("create", format!("CREATE DATABASE {database}{owner}{template}{own}"))
+            }
+        };
+        Some(change(&object, action, sql))
+    }
+
+    pub fn extension_changes(&self, versions: &Found<String>) -> Vec<Change> {
+        let one = |it: &Extension| {
+            let (extension, found) = (name(&it.name), versions.get(&it.name));
+            let (action, sql) = match found {
+                _ if it.absent => found.map(|_| ("drop", format!("DROP EXTENSION {extension}")))?,
+                Some(found) => {
+                    let wanted = literal(it.version.as_ref().filter(|it| *it != found)?);
+                    ("update", format!("ALTER EXTENSION {extension} UPDATE TO {wanted}"))
+                }
+                None => {
+                    let more = clause("SCHEMA", it.schema.as_ref(), name)
+                        + &clause("VERSION", it.version.as_ref(), literal);
+                    let schema = clause("CREATE SCHEMA IF NOT EXISTS", it.schema.as_ref(), name);
+                    // The session's path would put the extension into `pg_catalog`.
+                    let path = "SET LOCAL search_path = public";
+                    (
+                        "create",
+                        format!("{path};{schema}; CREATE EXTENSION {extension}{more} CASCADE"),
+                    )
+                }
+            };
+            Some(change(&format!("extension {} in {}", it.name, self.name), action, sql))
+        };
+        self.extensions.iter().filter_map(one).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// Beside the first superuser, the server has the role `app` with its database.
+    fn statements(file: Value) -> Vec<String> {
+        let app = FoundRole {
+            verifier: Some(scram::of_people(&Secret::of("old"))),
+            connection_limit: -1,
+            flags: vec![true, false, true, false, false, false],
+            groups: vec!["staff".to_owned()],
+            is_first: false,
+        };
+        let first = FoundRole { is_first: true, ..app.clone() };
+        let roles = Found::from([("app".to_owned(), app), ("boss".to_owned(), first)]);
+        let owners = Found::from([("app".to_owned(), "app".to_owned())]);
+        let catalog: Catalog = serde_json::from_value(file).expect("a catalog");
+        let all = catalog.changes(&roles, &owners).into_iter();
+        all.map(|it| it.sql.unwrap_or_else(|_| format!("refused: {}", it.object))).collect()
+    }
+
+    #[test]
+    fn a_catalog_that_is_in_force_or_names_nothing_changes_nothing() {
+        let app = json!({ "name": "app", "password": "old", "flags": ["login", "createdb"] });
+        let roles =
+            json!([app, { "name": "gone", "absent": true }, { "name": "x", "password": "y" }]);
+        let same = json!({ "roles": roles, "databases": [{ "name": "app", "owner": "app" }] });
+        assert_eq!([statements(same), statements(json!({}))], [[""; 0]; 2]);
+    }
+
+    #[test]
+    fn roles_come_before_their_databases_and_go_after_them() {
+        let roles = json!([
+            { "name": "app", "absent": true },
+            { "name": "a\"b", "flags": ["login"], "in_roles": ["later"] },
+            { "name": "later", "flags": [] },
+        ]);
+        let databases =
+            json!([{ "name": "app", "absent": true }, { "name": "new", "locale": "C" }]);
+        assert_eq!(
+            statements(json!({ "roles": roles, "databases": databases })),
+            [
+                r#"CREATE ROLE "a""b" login"#,
+                r#"CREATE ROLE "later""#,
+                r#"GRANT "later" TO "a""b""#,
+                r#"DROP DATABASE "app""#,
+                r#"CREATE DATABASE "new" TEMPLATE template0 LOCALE 'C'"#,
+                r#"DROP ROLE "app""#,
+            ]
+        );
+    }
+
+    #[test]
+    fn a_right_that_is_not_declared_is_revoked_and_no_password_is_sent() {
+        let app =
+            json!({ "name": "app", "password": "new one", "flags": ["login"], "in_roles": [] });
+        let all = statements(json!({ "roles": [app] }));
+        assert!(all[0].starts_with(r#"ALTER ROLE "app" nocreatedb PASSWORD 'SCRAM-"#), "{all:?}");
+        assert_eq!(all[1], r#"REVOKE "staff" FROM "app""#);
+    }
+
+    #[test]
+    fn the_roles_that_regent_needs_stay() {
+        let roles = json!([{ "name": "boss", "in_roles": [] }, { "name": AGENT, "absent": true }]);
+        assert_eq!(
+            statements(json!({ "roles": roles })),
+            ["refused: role boss", "refused: role regent_agent"]
+        );
+    }
+}
