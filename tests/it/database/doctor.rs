@@ -86,7 +86,7 @@ async fn the_risks_of_a_service_are_found_and_nothing_is_changed() {
         "[commit_latency_unusual]",
         "[lag_unusual]",
         "[archive_fails]",
-        "the agent of pg3 reports: its certificate expires",
+        "pg3 reports certificate_expires: its certificate expires",
         "[policy_cannot_hold]",
         "WARNING [drill_old]",
     ];
