@@ -22,6 +22,7 @@ use crate::object::{self, MANAGED_BY, OPERATOR, name, uid};
 
 /// A connection to a lost API server must not stall a reconciliation.
 const TIMEOUT: Duration = Duration::from_secs(10);
+const RECENT: Duration = Duration::from_secs(5);
 /// The digest of the manifest that was applied last. It tells when a field was dropped.
 const APPLIED: &str = "regent.example.org/applied";
 
@@ -39,6 +40,7 @@ pub const CONFIG_MAP: Kind = Kind::new("v1", "ConfigMap", "configmaps");
 pub const CLAIM: Kind = Kind::new("v1", "PersistentVolumeClaim", "persistentvolumeclaims");
 /// A Node of Kubernetes. In Regent, a node is a member of the Raft cluster.
 pub const WORKER: Kind = Kind::new("v1", "Node", "nodes");
+pub const ENDPOINTS: Kind = Kind::new("v1", "Endpoints", "endpoints");
 const EVENT: Kind = Kind::new("v1", "Event", "events");
 pub const STATEFUL_SET: Kind = Kind::new("apps/v1", "StatefulSet", "statefulsets");
 pub const DEPLOYMENT: Kind = Kind::new("apps/v1", "Deployment", "deployments");
@@ -165,6 +167,18 @@ impl Kube {
         Ok(list)
     }
 
+    /// An object that the operator does not watch, as it was at most [`RECENT`] ago.
+    pub async fn recent(&self, kind: Kind, name: &str) -> Result<Option<Value>> {
+        let key = (kind.plural, format!("{}/{name}", self.namespace));
+        let ticket = match self.cache.read_younger(&key, RECENT) {
+            Ok(found) => return Ok(found.first().cloned()),
+            Err(ticket) => ticket,
+        };
+        let found = self.get(kind, name).await?;
+        self.cache.fill(&key, ticket, found.iter().cloned().collect());
+        Ok(found)
+    }
+
     /// Drops cached lists of a kind when their objects change. It never returns.
     pub async fn follow(self, kind: Kind) {
         use watcher::Event::{Apply, Delete, InitApply};
@@ -258,7 +272,11 @@ impl Kube {
 
     /// Annotates a pod with a Secret's version. A change makes the kubelet update the files at once.
     pub async fn hasten(&self, pod: &Value, annotation: &str, secret: &Value) {
-        let version = object::text(secret, "/metadata/resourceVersion");
+        self.annotate(pod, annotation, object::text(secret, "/metadata/resourceVersion")).await;
+    }
+
+    /// The same with any text for the version.
+    pub async fn annotate(&self, pod: &Value, annotation: &str, version: &str) {
         if object::annotation(pod, annotation) != version {
             let patch = json!({ "metadata": { "annotations": { annotation: version } } });
             if let Err(error) = self.patch(POD, name(pod), patch).await {

@@ -36,10 +36,14 @@ pub struct Ticket(u64);
 
 impl Cache {
     pub fn read(&self, key: &Key) -> Result<Arc<[Value]>, Ticket> {
+        self.read_younger(key, MAX_AGE)
+    }
+
+    pub fn read_younger(&self, key: &Key, max_age: Duration) -> Result<Arc<[Value]>, Ticket> {
         let mut entries = self.0.lock();
         let entry = entries.entry(key.clone()).or_default();
         match &entry.list {
-            Some((read_at, list)) if read_at.elapsed() < MAX_AGE => Ok(list.clone()),
+            Some((read_at, list)) if read_at.elapsed() < max_age => Ok(list.clone()),
             _ => Err(Ticket(entry.change_count)),
         }
     }

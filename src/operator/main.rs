@@ -17,6 +17,7 @@ mod health;
 mod object;
 mod postgres;
 mod router;
+mod scrape;
 mod volume;
 mod workload;
 

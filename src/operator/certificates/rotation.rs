@@ -1,13 +1,8 @@
 //! Keeps all certificates of a Coordinator current, and moves a rotation on when each pod reports the bundle.
 
-use std::net::SocketAddr;
-use std::time::Duration;
-
 use futures::future::join_all;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 
 use super::authority::{Authority, Step};
 use super::secrets::{AUTHORITY, Files, LEAF, REQUEST, ensure, seconds};
@@ -16,12 +11,10 @@ use crate::api::{Kube, POD, SECRET};
 use crate::coordinator::Coordinator;
 use crate::error::{Error, Result};
 use crate::object::{self, annotation, items, name, text};
+use crate::scrape;
 
 /// The annotation of a pod with the version of its Secret.
 const MOUNTED: &str = "regent.example.org/certificate";
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-/// Enough for the metrics of a node with a thousand services.
-const MAX_PAGE_BYTES: u64 = 16 << 20;
 
 /// The fields `authority` and `rotation` of the status.
 #[derive(Default)]
@@ -154,24 +147,5 @@ async fn first_behind<'a>(
 
 /// A pod without a port for metrics is not awaited.
 async fn reports(pod: &Value, line: &str) -> bool {
-    let Some(port) = metrics_port(pod) else { return true };
-    let ask = async {
-        let mut stream =
-            TcpStream::connect(SocketAddr::new(text(pod, "/status/podIP").parse().ok()?, port))
-                .await
-                .ok()?;
-        stream.write_all(b"GET /metrics HTTP/1.0\r\nConnection: close\r\n\r\n").await.ok()?;
-        let mut page = String::new();
-        stream.take(MAX_PAGE_BYTES).read_to_string(&mut page).await.ok()?;
-        Some(page.contains(line))
-    };
-    tokio::time::timeout(ANSWER_WITHIN, ask).await == Ok(Some(true))
-}
-
-fn metrics_port(pod: &Value) -> Option<u16> {
-    let mut ports = items(pod, "/spec/containers").iter().flat_map(|it| items(it, "/ports"));
-    ports.find(|it| it["name"] == "monitor" || it["name"] == "agent")?["containerPort"]
-        .as_u64()?
-        .try_into()
-        .ok()
+    scrape::port(pod).is_none() || scrape::metrics(pod).await.is_some_and(|it| it.contains(line))
 }

@@ -52,6 +52,7 @@ pub fn wanted(name: &ServiceName, spec: &Spec) -> Result<Declaration, String> {
     let sample = service(name, (1..=spec.instances).filter_map(made_up).collect(), anywhere);
     let problems = sample.validate(&Timing::FAST).into_iter().chain(settings.validate(&sample));
     let mut problems: Vec<_> = problems.map(|it| format!("spec.{it}")).collect();
+    problems.extend(super::catalog::problems(spec));
     if spec.backup.iter().flat_map(|it| it.program.first()).any(|it| !it.starts_with('/')) {
         problems.push("spec.backup.program: the path is relative; write the whole path".to_owned());
     }

@@ -7,8 +7,9 @@ use regent_core::role::condition::ConditionKind;
 use regent_core::spec::{ServiceSpec, Settings};
 use regent_rpc::convert::sentences::WEAK_FENCER;
 use regent_rpc::convert::words::Stop;
-use regent_rpc::convert::words::{InstanceState, Run};
+use regent_rpc::convert::words::{InstanceState, Run, Writes};
 use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::service_health::Problem;
 use serde_json::Value;
 
 use super::manifests::FINALIZER;
@@ -46,7 +47,9 @@ impl Objects {
     pub fn leads_to(&self, service: &str, instance: &str) -> bool {
         let endpoints = named(&self.slices, service).map(|it| items(it, "/endpoints"));
         matches!((endpoints, self.pod(instance)), (Some([only]), Some(pod))
-            if only["addresses"][0] == pod["status"]["podIP"] && named(&self.services, service).is_some())
+            if only["addresses"][0] == pod["status"]["podIP"])
+            && named(&self.services, service).is_some_and(|it| it["spec"]["selector"].is_null())
+            && !self.slices.iter().any(|it| crate::router::is_rival(it, service))
     }
 
     /// The major version that the init containers have read from their data directories.
@@ -99,12 +102,37 @@ impl Nodes {
         found.stop_why.as_ref().filter(|_| found.stop() == Stop::Waits).map(|why| &*why.text)
     }
 
-    /// The first problem of the health summary, with its next step.
-    pub fn problem(&self) -> String {
-        let first = self.health.problems.iter().take(1);
-        let texts = first.flat_map(|it| [&it.what, &it.next]).flatten().map(|it| it.text.as_str());
-        texts.filter(|it| !it.is_empty()).collect::<Vec<_>>().join("; ")
+    pub fn takes_writes(&self) -> bool {
+        self.health.writes() == Some(Writes::Ok)
     }
+
+    pub fn problem_of(&self, code: &str) -> Option<&Problem> {
+        self.health.problems.iter().find(|it| it.code == code)
+    }
+
+    /// The first problem of the leader's list, with its next step.
+    pub fn problem(&self) -> String {
+        self.health.problems.first().map(describe).unwrap_or_default()
+    }
+}
+
+/// A problem with its next step, and with the field that takes that step here.
+pub fn describe(problem: &Problem) -> String {
+    let field = match &*problem.code {
+        "disk_full" | "disk_low" => "raise spec.storage.size, or that of spec.walStorage",
+        "catalog_differs" => "see spec.roles and spec.databases",
+        _ => "",
+    };
+    let texts = [&problem.what, &problem.next].into_iter().flatten().map(|it| it.text.as_str());
+    texts.chain([field]).filter(|it| !it.is_empty()).collect::<Vec<_>>().join("; ")
+}
+
+/// The code of a problem in the spelling of Kubernetes. A leader of an older release names none.
+pub fn reason(problem: &Problem) -> String {
+    let capital =
+        |word: &str| word.split_at_checked(1).map(|(first, rest)| first.to_uppercase() + rest);
+    let code = if problem.code.is_empty() { "problem" } else { &problem.code };
+    code.split('_').filter_map(capital).collect()
 }
 
 #[derive(Clone, Debug, Default)]

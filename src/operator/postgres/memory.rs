@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use regent_rpc::pb::v1::service_health::Problem;
+
 use super::declaration::Declaration;
 use super::facts::{Instance, Nodes};
 use super::plan::{Next, Step};
+use super::sight::Look;
 
 /// Agents report new settings within a second or two, and their parent finds a new program as fast.
 const SETTLE: Duration = Duration::from_secs(4);
@@ -15,6 +18,8 @@ const SETTLE: Duration = Duration::from_secs(4);
 const EVICTIONS_END: Duration = Duration::from_secs(2);
 /// The drain may precede the end of the machine, and a cloud announces that only 30 s ahead.
 const EVICTIONS_AT_MOST: Duration = Duration::from_secs(10);
+/// A problem that returns within this time gets no further event.
+const SAME_PROBLEM: Duration = Duration::from_secs(60);
 /// The pause before a refused or fruitless request goes to the nodes again.
 pub const REPEAT_AFTER: Duration = Duration::from_secs(15);
 
@@ -40,6 +45,9 @@ pub struct Memory {
     pub changed_at: Option<Instant>,
     pub declared: Option<Declared>,
     pub asked: Option<Asked>,
+    pub look: Option<Look>,
+    /// The code and the instance of each problem that has had its event, and when it was last open.
+    told: BTreeMap<(String, String), Instant>,
 }
 
 /// The last attempt to declare the service. Answers hide secrets, so a comparison cannot replace it.
@@ -90,6 +98,15 @@ impl Memory {
         let moved = if pods_move { now } else { moved };
         self.drain = is_drained.then_some((began, moved));
         is_drained && now < (began + EVICTIONS_AT_MOST).min(moved + EVICTIONS_END)
+    }
+
+    /// The problems of the leader's list that have had no event.
+    pub fn new_problems<'a>(&mut self, nodes: &'a Nodes, now: Instant) -> Vec<&'a Problem> {
+        self.told.retain(|_, at| now < *at + SAME_PROBLEM);
+        let all =
+            nodes.health.problems.iter().filter(|it| it.severity != "ok" && nodes.is_established);
+        all.filter(|it| self.told.insert((it.code.clone(), it.instance.clone()), now).is_none())
+            .collect()
     }
 
     pub fn is_settling(&self) -> bool {

@@ -4,12 +4,14 @@
 //! `facts`, and does the one step that `plan` chooses. Most steps only change the record.
 //! `declaration`, `facts`, `manifests`, `plan`, `pod`, `policy`, `status` and `trial` are pure.
 
+mod catalog;
 mod declaration;
 mod deletion;
 mod drills;
 mod facts;
 mod manifests;
 mod memory;
+mod mounted;
 mod passwords;
 mod plan;
 mod pod;
@@ -20,6 +22,7 @@ mod provision;
 mod reconcile;
 mod record;
 pub mod resource;
+mod sight;
 mod status;
 mod steps;
 #[cfg(test)]

@@ -10,7 +10,7 @@ use regent_rpc::convert::words::InstanceState::{Quarantined, Runs, Silent};
 use regent_rpc::convert::words::{Run, Writes};
 
 use super::declaration;
-use super::facts::{Instance, Nodes};
+use super::facts::{Instance, Nodes, describe};
 use super::record::{Build, Member, Record, Retired};
 
 /// The reasons of the operator's own pauses. It ends no other pause.
@@ -71,6 +71,7 @@ pub fn plan(facts: &Facts<'_>) -> Vec<Next> {
     // New pods take up the settings anyway.
     let restart = facts.restart().filter(|_| rollout.is_none());
     let concerns = [
+        facts.problems(),
         facts.pause(),
         facts.weak(),
         facts.drain(),
@@ -161,6 +162,14 @@ impl Facts<'_> {
             }
             _ => None,
         }
+    }
+
+    /// The problems of the leader's list that only a change of the resource ends.
+    fn problems(&self) -> Option<Next> {
+        let stalls = [("disk_full", "VolumeFull"), ("catalog_differs", "CatalogRefused")];
+        let stall =
+            |(code, reason)| Some(Next::Stall(reason, describe(self.nodes.problem_of(code)?)));
+        stalls.into_iter().find_map(stall)
     }
 
     fn weak(&self) -> Option<Next> {

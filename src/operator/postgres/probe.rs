@@ -59,7 +59,7 @@ impl Pass<'_> {
             let mut deployment = deployment(self.owner, &self.record, &self.link.endpoints);
             // A container reads its variables only at its start.
             deployment["spec"]["template"]["metadata"]["annotations"][pod::INPUTS] =
-                self.passwords["metadata"]["resourceVersion"].clone();
+                crate::object::digest(&self.passwords["data"]["pgpass"]).into();
             self.kube.apply(api::DEPLOYMENT, deployment).await?;
         } else if named(&owned(self.kube, self.owner, api::DEPLOYMENT).await?, &name).is_none() {
             return Ok(None);

@@ -4,14 +4,14 @@ use serde_json::json;
 
 use super::deletion::set_finalizer;
 use super::facts::{Nodes, named, trouble};
-use super::manifests::{FINALIZER, with_app_line};
+use super::manifests::FINALIZER;
 use super::plan::{Next, kept_standbys, must_run};
 use super::reconcile::{Pass, owned};
 use super::record::Member;
 use super::status::Report;
 use super::{declaration, pod, pooler, probe};
 use crate::api::{self, Kind};
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::object::{self, COMPONENT, INSTANCE_LABEL, ROLE_LABEL, is_deleted, label};
 use crate::volume::{self, Resize};
 use crate::workload::{self, Storage};
@@ -46,20 +46,6 @@ impl Pass<'_> {
             let secret = self.owner.app_secret(&self.record, &self.app_password()?, &ips, &ca);
             self.kube.apply(api::SECRET, secret).await?;
         }
-        self.update_passfile().await
-    }
-
-    /// A person who changes the application's password edits only the key `app`.
-    async fn update_passfile(&self) -> Result<()> {
-        let Some(present) = object::secret_text(&self.passwords, "pgpass") else { return Ok(()) };
-        let wanted = with_app_line(&present, &self.record.bootstrap.owner, &self.app_password()?);
-        if wanted != present {
-            let patch = json!({
-                "metadata": { "resourceVersion": self.passwords["metadata"]["resourceVersion"] },
-                "data": object::secret_data(&[("pgpass", &wanted)]),
-            });
-            self.kube.patch(api::SECRET, object::name(&self.passwords), patch).await?;
-        }
         Ok(())
     }
 
@@ -75,12 +61,6 @@ impl Pass<'_> {
         Ok(certificates::ensure(self.kube, &self.link.coordinator, &request, &owner)
             .await?
             .map(|it| it.ca))
-    }
-
-    fn app_password(&self) -> Result<String> {
-        let missing =
-            || Error::other(format!("the Secret {} has no key app", object::name(&self.passwords)));
-        object::secret_text(&self.passwords, "app").ok_or_else(missing)
     }
 
     /// The labels select the budgets. The old primary keeps its label until the new one has it.
@@ -132,8 +112,7 @@ impl Pass<'_> {
         for ending in ["rw", "ro"] {
             self.kube.apply(api::SERVICE, self.owner.routed_service(ending)).await?;
         }
-        let owner = object::owner_reference(self.owner.0);
-        router::publish(self.kube, &self.link, self.owner.name(), &owner).await?;
+        router::publish(self.kube, &self.link, self.owner.0).await?;
         for budget in self.owner.budgets(kept_standbys(nodes)) {
             if self.record.members.len() > 1 {
                 self.kube.apply(api::BUDGET, budget).await?;

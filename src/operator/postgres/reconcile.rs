@@ -11,12 +11,13 @@ use regent_rpc::convert::topology::applied_spec;
 use regent_rpc::convert::upkeep::settings_in;
 use serde_json::{Value, json};
 
-use super::facts::{Instance, Nodes, Objects, is_moving, named};
+use super::facts::{self, Instance, Nodes, Objects, is_moving, named};
 use super::manifests::Owner;
 use super::memory::Memory;
 use super::plan::{self, Facts, Next};
 use super::record::{self, Record};
 use super::resource::Spec;
+use super::sight::Login;
 use super::status::{self, Report};
 use super::{declaration, deletion, passwords};
 use crate::api::{self, Kind, Kube};
@@ -135,19 +136,13 @@ async fn work(
     }
     report.record = Some(record.clone());
     let mut pass = Pass { kube, owner, spec, service, link, objects, passwords, record };
+    let mounted = pass.mount_files(&mut report.open).await;
+    report.note(mounted);
     report.note(pass.credentials().await);
     let nodes = nodes?;
     let memory = context.memories.of(object::uid(owner.0));
     let mut memory = memory.lock().await;
-    report.instances = pass
-        .record
-        .active()
-        .map(|it| Instance::of(it, &pass.record, &pass.objects, &nodes))
-        .collect();
-    memory.observe(&mut report.instances, &nodes, Instant::now());
-    report.is_routed = pass.objects.leads_to(&owner.child("rw"), &nodes.role.holder);
-    report.nodes = Some(nodes.clone());
-    report.note(pass.role_labels(&nodes).await);
+    pass.observe(&nodes, &mut memory, report).await?;
     if spec.paused {
         return Ok(());
     }
@@ -161,6 +156,29 @@ impl Pass<'_> {
             "wan" => Timing::WAN,
             _ => Timing::LAN,
         }
+    }
+
+    /// Fills in the facts of the report. This also runs during a pause.
+    async fn observe(
+        &mut self,
+        nodes: &Nodes,
+        memory: &mut Memory,
+        report: &mut Report,
+    ) -> Result<()> {
+        let instance = |it| Instance::of(it, &self.record, &self.objects, nodes);
+        report.instances = self.record.active().map(instance).collect();
+        memory.observe(&mut report.instances, nodes, Instant::now());
+        report.is_routed = self.objects.leads_to(&self.owner.child("rw"), &nodes.role.holder);
+        report.nodes = Some(nodes.clone());
+        report.note(self.role_labels(nodes).await);
+        report.sight = self.look(nodes, report, &mut memory.look).await?;
+        for it in memory.new_problems(nodes, Instant::now()) {
+            let (reason, message) = (facts::reason(it), facts::describe(it));
+            report.note(self.kube.event(self.owner.0, true, &reason, &message).await);
+        }
+        let mut record = self.record.clone();
+        record.sets_password |= report.sight.login == Some(Login::Works);
+        self.save(record).await
     }
 
     async fn change(
@@ -214,6 +232,17 @@ impl Pass<'_> {
         }
         if !report.is_routed {
             report.open.push(Next::Wait("the Service -rw does not lead to a primary".to_owned()));
+        }
+        if self.spec.has_catalog()
+            && nodes.is_established
+            && report.sight.catalog != self.catalog_id()
+        {
+            let why = "the primary has not confirmed spec.roles and spec.databases; \
+                       they need Regent 0.3.0 in spec.regentImage";
+            report.open.push(Next::Wait(why.to_owned()));
+        }
+        if let Some(Login::Fails(why)) = &report.sight.login {
+            report.open.push(Next::Wait(format!("the Secret -app does not log in: {why}")));
         }
         Ok(())
     }

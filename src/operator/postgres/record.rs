@@ -4,6 +4,8 @@
 //! claims do. Pods follow the record and not the resource. A primary that restarts during a rollout
 //! thus keeps its image.
 
+use std::ops::Not;
+
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -26,6 +28,10 @@ pub struct Record {
     /// No number is used twice, so an old volume cannot pass for a new instance.
     pub last_number: u32,
     pub members: Vec<Member>,
+    /// The agents give the owner the password of the Secret. In a service of an earlier release, that
+    /// begins when the Secret has logged in: its application may use a password that was set by hand.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub sets_password: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -99,6 +105,7 @@ impl Record {
             target: usual.changed_by(spec),
             last_number: 0,
             members: Vec::new(),
+            sets_password: true,
         };
         for _ in 0..spec.instances {
             record.add(service);

@@ -58,6 +58,12 @@ pub struct Spec {
     /// The application's database. It cannot change.
     #[serde(default)]
     pub bootstrap: Bootstrap,
+    /// Roles that the primary keeps as declared. An entry for bootstrap.owner can name its password.
+    #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))]
+    pub roles: Option<Vec<super::catalog::Role>>,
+    /// Databases, and their extensions.
+    #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))]
+    pub databases: Option<Vec<super::catalog::Database>>,
     /// The keys of the table policy in a declaration. The mode is quorum by default.
     #[serde(default = "usual_policy")]
     #[schemars(schema_with = "super::policy::schema")]
@@ -82,6 +88,25 @@ pub struct Spec {
     pub paused: bool,
 }
 
+impl Spec {
+    pub fn has_catalog(&self) -> bool {
+        self.roles.iter().flatten().count() + self.databases.iter().flatten().count() > 0
+    }
+}
+
+/// A value in a Secret of this namespace.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct SecretKey {
+    #[schemars(regex(pattern = "^[a-z0-9][-.a-z0-9]*$"))]
+    pub name: String,
+    #[serde(default = "usual_key")]
+    pub key: String,
+}
+
+fn usual_key() -> String {
+    "password".to_owned()
+}
+
 const NEW_RESOURCE: &str = "it cannot change; create another Postgres, whose spec.source names this one. \
     Without data, delete this one with its claims and Secrets, and create it again";
 
@@ -89,7 +114,11 @@ fn rules() -> Value {
     let rule = |path, rule, message| json!({ "fieldPath": path, "rule": rule, "message": message });
     json!([
         rule(".coordinator", "self.coordinator == oldSelf.coordinator", NEW_RESOURCE),
-        rule(".bootstrap", "self.bootstrap == oldSelf.bootstrap", "it cannot change; use SQL"),
+        rule(
+            ".bootstrap",
+            "self.bootstrap == oldSelf.bootstrap",
+            "it cannot change; use spec.roles and spec.databases"
+        ),
         rule(".walStorage", "has(self.walStorage) == has(oldSelf.walStorage)", NEW_RESOURCE),
         rule(
             ".instances",

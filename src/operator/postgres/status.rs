@@ -6,10 +6,11 @@ use regent_rpc::convert::words::{InstanceState::Quarantined, Writes};
 use regent_rpc::pb::v1;
 use serde_json::Value;
 
-use super::facts::{Instance, Nodes};
+use super::facts::{self, Instance, Nodes};
 use super::plan::Next;
 use super::record::Record;
 use super::resource::{InstanceStatus, Operation, Spec, Status};
+use super::sight::{Login, Sight};
 use crate::condition::Condition;
 use crate::object::{items, text};
 
@@ -26,6 +27,7 @@ pub struct Report {
     pub instances: Vec<Instance>,
     /// The Service `-rw` leads to the primary's pod.
     pub is_routed: bool,
+    pub sight: Sight,
     /// What is left to do.
     pub open: Vec<Next>,
 }
@@ -105,9 +107,17 @@ impl Report {
     fn ready(&self, nodes: &Nodes) -> Condition {
         let primary = &nodes.role.holder;
         let (holds, reason, message) = match nodes.health.writes() {
-            Some(Writes::Ok) if self.is_routed => {
-                (Some(true), "TakesWrites", format!("{primary} takes writes"))
-            }
+            Some(Writes::Ok) if self.is_routed => match &self.sight.login {
+                Some(Login::Fails(why)) => {
+                    let what = "the Secret -app cannot write through the Service -rw";
+                    (Some(false), "LoginFails", format!("{what}: {why}"))
+                }
+                Some(Login::Untried(why)) => {
+                    let what = "takes writes; the operator cannot try the Secret -app";
+                    (Some(true), "TakesWrites", format!("{primary} {what}: {why}"))
+                }
+                _ => (Some(true), "TakesWrites", format!("{primary} takes writes")),
+            },
             Some(Writes::Ok) => {
                 (Some(false), "NotRouted", format!("the Service -rw does not lead to {primary}"))
             }
@@ -195,13 +205,8 @@ fn healthy(health: &v1::ServiceHealth) -> Condition {
             "no problem is open",
         );
     };
-    let capital =
-        |word: &str| word.split_at_checked(1).map(|(first, rest)| first.to_uppercase() + rest);
-    let reason: String = worst.code.split('_').filter_map(capital).collect();
-    let texts = [&worst.what, &worst.next].into_iter().flatten().map(|it| it.text.as_str());
-    let message = format!("{}: {}", worst.severity, Vec::from_iter(texts).join("; "));
-    // A leader of an older release names no code.
-    Condition::new("Healthy", false, if reason.is_empty() { "Problem" } else { &reason }, message)
+    let message = format!("{}: {}", worst.severity, facts::describe(worst));
+    Condition::new("Healthy", false, &facts::reason(worst), message)
 }
 
 /// An outage that lasts is no progress, whatever the plan waits for.
@@ -217,11 +222,16 @@ fn approval(nodes: &Nodes, left: &[Next]) -> Condition {
     let request = nodes.open_operation().and_then(|it| it.approval.as_ref());
     let open = request
         .filter(|it| it.answer.is_none() && it.terms.iter().all(|it| it.withdrawn.is_empty()));
-    match open {
-        Some(it) => {
+    // A leader of an older release names no code.
+    let listed = nodes.problem_of("approval_waits").or(open.and(nodes.problem_of("")));
+    match listed.map(|problem| (problem, open)) {
+        Some((_, Some(it))) => {
             let message =
                 format!("{} See `regent approvals show {}`", it.question, nodes.role.service);
             Condition::new("ApprovalNeeded", true, "FailoverWaits", message)
+        }
+        Some((problem, None)) => {
+            Condition::new("ApprovalNeeded", true, "ApprovalWaits", facts::describe(problem))
         }
         None => match left.iter().find(|it| matches!(it, Next::Stall(GUARDED, _))) {
             Some(Next::Stall(reason, why)) => Condition::new("ApprovalNeeded", true, reason, why),

@@ -45,7 +45,7 @@ fn refusal(error: CallError) -> Result<String> {
 
 impl Pass<'_> {
     /// Fails if another operator has changed the record since it was read.
-    async fn save(&mut self, record: Record) -> Result<()> {
+    pub async fn save(&mut self, record: Record) -> Result<()> {
         if record != self.record {
             let patch = json!({ "metadata": {
                 "resourceVersion": self.passwords["metadata"]["resourceVersion"],

@@ -13,6 +13,7 @@ use super::memory::Memory;
 use super::plan::{self, Facts, Next, Step, UNTIL_ARMED};
 use super::record::{Record, Retired};
 use super::resource::Spec;
+use super::sight::{Login, Sight};
 use super::status::Report;
 use super::trial;
 
@@ -423,5 +424,52 @@ fn no_pod_is_replaced_or_evicted_while_the_stop_check_needs_its_instance() {
         world.nodes.health.instances = answers(stop).into();
         assert_eq!(world.step(), Some(Step::ReplacePod("db-2".to_owned())));
         assert_eq!(plan::kept_standbys(&world.nodes), 1);
+    }
+}
+
+fn problem(code: &str, text: &str) -> v1::service_health::Problem {
+    let what = Some(v1::Reason { text: text.to_owned(), ..Default::default() });
+    let (code, severity) = (code.to_owned(), "critical".to_owned());
+    v1::service_health::Problem { code, what, severity, ..Default::default() }
+}
+
+#[test]
+fn a_refused_login_ends_ready_and_one_that_cannot_be_tried_does_not() {
+    let World { spec, nodes, .. } = World::new(json!({}));
+    let ready = |login| {
+        let sight = Sight { login: Some(login), ..Sight::default() };
+        let report =
+            Report { nodes: Some(nodes.clone()), is_routed: true, sight, ..Report::default() };
+        report.status(&spec).conditions.remove(0).status
+    };
+    let all = [Login::Works, Login::Fails(String::new()), Login::Untried(String::new())];
+    assert_eq!(all.map(ready), ["True", "False", "True"]);
+}
+
+#[test]
+fn a_full_volume_stalls_behind_any_other_problem_and_gets_one_event() {
+    let (mut world, mut memory) = (World::new(json!({})), Memory::default());
+    world.nodes.health.problems = vec![problem("writes_down", ""), problem("disk_full", "no room")];
+    assert!(world.stalls("VolumeFull", "no room; raise spec.storage.size"));
+    let told = [(); 2].map(|()| memory.new_problems(&world.nodes, Instant::now()).len());
+    assert_eq!(told, [2, 0]);
+}
+
+#[test]
+fn a_drain_that_needs_the_only_standby_names_the_setting() {
+    let mut world = World::new(json!({ "instances": 2 }));
+    world.instances[1].is_drained = true;
+    assert!(world.stalls("DrainBlocked", "on_too_few_sync"));
+    let mut world =
+        World::new(json!({ "instances": 2, "policy": { "on_too_few_sync": "degrade" } }));
+    world.instances[1].is_drained = true;
+    assert_eq!((world.plan(), plan::kept_standbys(&world.nodes)), (vec![], 0));
+}
+
+#[test]
+fn no_manifest_drops_what_the_published_secret_or_regent_needs() {
+    for (field, name) in [("roles", "app"), ("roles", "regent_agent"), ("databases", "app")] {
+        let wrong = spec(json!({ field: [{ "name": name, "ensure": "absent" }] }));
+        assert!(wanted(&wrong).is_err_and(|it| it.contains(&format!("spec.{field}: "))), "{name}");
     }
 }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::api::{BINDING, BUDGET, DEPLOYMENT, ENDPOINT_SLICE, Kind, Kube};
+use crate::api::{BINDING, BUDGET, DEPLOYMENT, ENDPOINT_SLICE, ENDPOINTS, Kind, Kube, SERVICE};
 use crate::certificates::{self, Request};
 use crate::coordinator::manifests::{self, MONITOR_PORT};
 use crate::coordinator::{Coordinator, Link};
@@ -41,26 +41,57 @@ pub async fn deploy(
     Ok(())
 }
 
-/// Creates the slices of `-rw` and `-ro`. After that, only the routers write them.
-pub async fn publish(kube: &Kube, link: &Link, service: &str, owner: &Value) -> Result<()> {
-    let of = &link.coordinator;
+const SERVICE_NAME: &str = "kubernetes.io/service-name";
+
+/// Creates the slices of `-rw` and `-ro`, and repairs all but their endpoints: only the routers write those.
+pub async fn publish(kube: &Kube, link: &Link, database: &Value) -> Result<()> {
+    let (of, service) = (&link.coordinator, object::name(database));
+    let ports = json!([{ "name": "postgres", "port": 5432 }]);
     for name in [format!("{service}-rw"), format!("{service}-ro")] {
-        if kube.cached(ENDPOINT_SLICE).await?.iter().any(|it| object::name(it) == name) {
-            continue;
-        }
         let mut labels = of.labels(ROUTER);
         labels[POSTGRES_LABEL] = service.into();
-        labels["kubernetes.io/service-name"] = json!(name);
+        labels[SERVICE_NAME] = json!(name);
         labels["endpointslice.kubernetes.io/managed-by"] = "router.regent.example.org".into();
-        let slice = json!({
-            "metadata": { "name": name, "labels": labels, "ownerReferences": [owner] },
-            "addressType": if link.endpoints.iter().any(|it| it.starts_with('[')) { "IPv6" } else { "IPv4" },
-            "ports": [{ "name": "postgres", "port": 5432 }],
-            "endpoints": [],
-        });
-        kube.create(ENDPOINT_SLICE, slice).await?;
+        let mut slice = json!({ "metadata": { "name": name, "labels": labels }, "ports": ports });
+        match kube.cached(ENDPOINT_SLICE).await?.iter().find(|it| object::name(it) == name) {
+            Some(present) if object::contains(present, &slice) => {}
+            Some(_) => drop(kube.patch(ENDPOINT_SLICE, &name, slice).await?),
+            None => {
+                let is_v6 = link.endpoints.iter().any(|it| it.starts_with('['));
+                slice["metadata"]["ownerReferences"] = json!([object::owner_reference(database)]);
+                slice["addressType"] = if is_v6 { "IPv6" } else { "IPv4" }.into();
+                slice["endpoints"] = json!([]);
+                kube.create(ENDPOINT_SLICE, slice).await?;
+            }
+        }
+        remove_selector(kube, database, &name).await?;
     }
     kube.apply(ROLE, role(of, &kube.cached(ENDPOINT_SLICE).await?)).await.map(drop)
+}
+
+/// A slice that leads the Service elsewhere than the routers do.
+pub fn is_rival(slice: &Value, service: &str) -> bool {
+    object::label(slice, SERVICE_NAME) == service && object::name(slice) != service
+}
+
+/// A selector would send writers to standbys. Kubernetes keeps the objects that it has made for one.
+async fn remove_selector(kube: &Kube, database: &Value, name: &str) -> Result<()> {
+    let selects = |it: &Value| object::name(it) == name && !it["spec"]["selector"].is_null();
+    if kube.cached(SERVICE).await?.iter().any(selects) {
+        kube.patch(SERVICE, name, json!({ "spec": { "selector": null } })).await?;
+        let message = format!(
+            "the Service {name} had a selector, which ignores the roles; removed it. \
+             Forward a port to the primary's pod instead"
+        );
+        kube.event(database, true, "SelectorRemoved", &message).await?;
+    }
+    for rival in kube.cached(ENDPOINT_SLICE).await?.iter().filter(|it| is_rival(it, name)) {
+        if let Some(endpoints) = kube.get(ENDPOINTS, name).await? {
+            kube.delete(ENDPOINTS, &endpoints).await?;
+        }
+        kube.delete(ENDPOINT_SLICE, rival).await?;
+    }
+    Ok(())
 }
 
 pub fn role(of: &Coordinator, slices: &[Value]) -> Value {

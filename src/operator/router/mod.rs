@@ -11,5 +11,5 @@ mod slice;
 mod tests;
 mod view;
 
-pub use deploy::{ROUTER, deploy, publish};
+pub use deploy::{ROUTER, deploy, is_rival, publish};
 pub use run::{Args, run};

@@ -76,6 +76,60 @@ impl Client {
         self.write(method::FAILOVER, message).await
     }
 
+    /// The newest restore or upgrade of a service.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn show_cutover(
+        &self,
+        service: &ServiceName,
+    ) -> Result<Option<v1::Cutover>, CallError> {
+        let request = v1::ShowCutoverRequest { service: service.to_string() };
+        Ok(self.read(method::SHOW_CUTOVER, &request).await?.cutover)
+    }
+
+    /// Begins a restore or an upgrade. The client fills in the request id.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn begin_cutover(
+        &self,
+        wanted: v1::BeginCutoverRequest,
+    ) -> Result<v1::CutoverResponse, CallError> {
+        let message = |request| v1::BeginCutoverRequest { request, ..wanted };
+        self.write(method::BEGIN_CUTOVER, message).await
+    }
+
+    /// Aborts a restore or an upgrade before its stage `swap`.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn abort_cutover(
+        &self,
+        service: &ServiceName,
+        id: u64,
+        reason: &str,
+    ) -> Result<v1::CutoverResponse, CallError> {
+        let (service, reason) = (service.to_string(), reason.to_owned());
+        let message = |request| v1::SteerCutoverRequest { request, service, id, reason };
+        self.write(method::ABORT_CUTOVER, message).await
+    }
+
+    /// Begins the takeover from an outside primary. With `prepare` it only opens the approval request.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn take_over(
+        &self,
+        service: &ServiceName,
+        prepare: bool,
+        reason: &str,
+    ) -> Result<v1::TakeOverSourceResponse, CallError> {
+        let (service, reason) = (service.to_string(), reason.to_owned());
+        let message = |request| v1::TakeOverSourceRequest { request, service, reason, prepare };
+        self.write(method::TAKE_OVER_SOURCE, message).await
+    }
+
     /// Gives up the role change that is open; with `operation` only if it is that one.
     ///
     /// # Errors

@@ -28,7 +28,11 @@
   verbs: [get, list, watch, create, patch, delete]
 - apiGroups: [discovery.k8s.io]
   resources: [endpointslices]
-  verbs: [get, list, watch, create, update]
+  verbs: [get, list, watch, create, update, patch, delete]
+# Kubernetes leaves these behind when a selector is removed.
+- apiGroups: [""]
+  resources: [endpoints]
+  verbs: [get, delete]
 # For the routers. Without the verbs escalate and bind, the operator can grant only rights that it has.
 - apiGroups: [rbac.authorization.k8s.io]
   resources: [roles, rolebindings]

@@ -1,0 +1,140 @@
+//! The fields `roles` and `databases`, and the file that they become for the agents (docs/adr/0046).
+
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::resource::{SecretKey, Spec};
+use crate::object::{digest, without_nulls};
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub enum Ensure {
+    #[default]
+    Present,
+    Absent,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Role {
+    #[schemars(length(min = 1, max = 63))]
+    pub name: String,
+    /// absent drops the role. A role that is removed from this list stays as it is.
+    #[serde(default)]
+    ensure: Ensure,
+    /// Without it the role keeps its password. The Secret is read every 5 s.
+    pub password_secret: Option<SecretKey>,
+    /// True by default. The other rights are false by default.
+    login: Option<bool>,
+    superuser: Option<bool>,
+    createdb: Option<bool>,
+    createrole: Option<bool>,
+    replication: Option<bool>,
+    bypassrls: Option<bool>,
+    #[schemars(range(min = -1))]
+    connection_limit: Option<i32>,
+    /// The role is a member of these roles, and of no others. Without the field its memberships stay.
+    in_roles: Option<Vec<String>>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Database {
+    #[schemars(length(min = 1, max = 63))]
+    name: String,
+    /// absent drops the database with its data. A database that is removed from this list stays.
+    #[serde(default)]
+    ensure: Ensure,
+    /// Without it an existing database keeps its owner, and a new one belongs to the superuser.
+    owner: Option<String>,
+    /// It counts only when the database is created.
+    encoding: Option<String>,
+    /// It counts only when the database is created.
+    locale: Option<String>,
+    #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))]
+    extensions: Option<Vec<Extension>>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+struct Extension {
+    #[schemars(length(min = 1, max = 63))]
+    name: String,
+    /// absent drops the extension, unless another object depends on it.
+    #[serde(default)]
+    ensure: Ensure,
+    /// Without it an existing extension keeps its version.
+    version: Option<String>,
+    /// It counts only when the extension is created.
+    schema: Option<String>,
+}
+
+/// Each names a field and its fix.
+pub fn problems(spec: &Spec) -> Vec<String> {
+    let mut all = Vec::new();
+    // PostgreSQL would cut the name, and never find the declared one.
+    let is_long = |name: &str| name.len() > 63;
+    for Role { name, ensure, login, .. } in spec.roles.iter().flatten() {
+        let is_reserved = ["postgres", "public", "none"].contains(&&**name)
+            || ["pg_", "regent_"].iter().any(|it| name.starts_with(it));
+        let locks_out = *ensure == Ensure::Absent || *login == Some(false);
+        if is_reserved || is_long(name) {
+            all.push(format!(
+                "spec.roles: the name {name} is reserved or too long; use another one"
+            ));
+        } else if *name == spec.bootstrap.owner && locks_out {
+            all.push(format!("spec.roles: {name} is bootstrap.owner, and must be able to log in"));
+        }
+    }
+    for Database { name, ensure, .. } in spec.databases.iter().flatten() {
+        let is_needed = [&*spec.bootstrap.database, "postgres", "template1"].contains(&&**name);
+        if name == "template0" || is_long(name) || is_needed && *ensure == Ensure::Absent {
+            all.push(format!(
+                "spec.databases: {name} is needed as it is, or too long; remove the entry"
+            ));
+        }
+    }
+    all
+}
+
+/// `passwords` is by role. One of a role that is not declared is set, if that role exists. `salt` keeps the
+/// id, which the agent shows, from telling anything about the passwords.
+pub fn file(spec: &Spec, passwords: &BTreeMap<&str, String>, salt: &str) -> Value {
+    let declared = spec.roles.as_deref().unwrap_or_default();
+    let role = |it: &Role| {
+        let rights = [
+            ("login", it.login.or(Some(true))),
+            ("superuser", it.superuser),
+            ("createdb", it.createdb),
+            ("createrole", it.createrole),
+            ("replication", it.replication),
+            ("bypassrls", it.bypassrls),
+        ];
+        let flags = Vec::from_iter(rights.iter().filter(|it| it.1 == Some(true)).map(|it| it.0));
+        json!({
+            "name": it.name, "absent": it.ensure == Ensure::Absent, "flags": flags,
+            "connection_limit": it.connection_limit.unwrap_or(-1), "in_roles": it.in_roles,
+            "password": passwords.get(&*it.name),
+        })
+    };
+    let others = passwords.iter().filter(|(name, _)| declared.iter().all(|it| it.name != **name));
+    let others = others.map(|(name, password)| json!({ "name": name, "password": password }));
+    let extension = |it: &Extension| {
+        let absent = it.ensure == Ensure::Absent;
+        json!({ "name": it.name, "absent": absent, "version": it.version, "schema": it.schema })
+    };
+    let database = |it: &Database| {
+        json!({
+            "name": it.name, "absent": it.ensure == Ensure::Absent, "owner": it.owner,
+            "encoding": it.encoding, "locale": it.locale,
+            "extensions": it.extensions.iter().flatten().map(extension).collect::<Value>(),
+        })
+    };
+    let mut file = without_nulls(json!({
+        "roles": declared.iter().map(role).chain(others).collect::<Value>(),
+        "databases": spec.databases.iter().flatten().map(database).collect::<Value>(),
+    }));
+    file["id"] = digest(&json!([file, salt])).into();
+    file
+}

@@ -1,0 +1,106 @@
+//! The files of the Secret `NAME-passwords` that follow the resource and the user's own Secrets.
+//!
+//! Each pod mounts that Secret, so a change needs no new pod. A file whose input is wrong stays as it is.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use super::catalog;
+use super::manifests::with_app_line;
+use super::plan::Next;
+use super::reconcile::Pass;
+use super::resource::SecretKey;
+use crate::api::SECRET;
+use crate::error::{Error, Result};
+use crate::object::{self, INSTANCE_LABEL, label, secret_text};
+
+/// Where pods have the files.
+pub const DIRECTORY: &str = "/etc/regent/passwords";
+const CATALOG: &str = "catalog.json";
+/// The annotation of a pod with the digest of the files.
+const MOUNTED: &str = "regent.example.org/passwords";
+
+/// By key. `None` removes the file.
+pub type Files = BTreeMap<&'static str, Option<String>>;
+
+impl Pass<'_> {
+    /// The id of the catalog that the agents get.
+    pub fn catalog_id(&self) -> Option<String> {
+        let file: Value = secret_text(&self.passwords, CATALOG)?.parse().ok()?;
+        file["id"].as_str().map(str::to_owned)
+    }
+
+    /// A value of a user's Secret. `None`: `open` has the reason.
+    pub async fn read_key(
+        &self,
+        field: &str,
+        SecretKey { name, key }: &SecretKey,
+        open: &mut Vec<Next>,
+    ) -> Result<Option<String>> {
+        let secret = self.kube.recent(SECRET, name).await?;
+        let value = secret.as_ref().and_then(|it| secret_text(it, key)).unwrap_or_default();
+        let why = match secret {
+            None => "does not exist; create it".to_owned(),
+            Some(_) if value.is_empty() => format!("has no text under the key {key}; add it"),
+            Some(_) if !field.ends_with(".ca") && value.contains(char::is_control) => {
+                format!("has a line break in {key}; write the value without one, as by `printf`")
+            }
+            Some(_) => return Ok(Some(value)),
+        };
+        open.push(Next::Stall("SecretUnusable", format!("spec.{field}: the Secret {name} {why}")));
+        Ok(None)
+    }
+
+    pub fn app_password(&self) -> Result<String> {
+        let missing =
+            || Error::other(format!("the Secret {} has no key app", object::name(&self.passwords)));
+        secret_text(&self.passwords, "app").ok_or_else(missing)
+    }
+
+    async fn logins(&self, files: &mut Files, open: &mut Vec<Next>) -> Result<()> {
+        let (owner, mut passwords) = (&*self.record.bootstrap.owner, BTreeMap::new());
+        for role in self.spec.roles.iter().flatten().filter(|_| !self.spec.paused) {
+            let Some(secret) = &role.password_secret else { continue };
+            let field = format!("roles[{}].passwordSecret", role.name);
+            passwords
+                .extend(self.read_key(&field, secret, open).await?.map(|it| (&*role.name, it)));
+        }
+        let mut roles = self.spec.roles.iter().flatten();
+        let has_own = roles.any(|it| it.name == owner && it.password_secret.is_some());
+        let app = passwords.get(owner).cloned().map_or_else(|| self.app_password(), Ok)?;
+        if self.record.sets_password && !has_own {
+            passwords.insert(owner, app.clone());
+        }
+        let passfile = secret_text(&self.passwords, "pgpass");
+        let salt = passfile.as_deref().and_then(|it| it.lines().next()).unwrap_or_default();
+        if self.spec.paused {
+            files.insert(CATALOG, None);
+        } else if catalog::problems(self.spec).is_empty() {
+            files.insert(CATALOG, Some(catalog::file(self.spec, &passwords, salt).to_string()));
+        }
+        files.insert("pgpass", passfile.map(|it| with_app_line(&it, owner, &app)));
+        files.insert("app", Some(app));
+        Ok(())
+    }
+
+    pub async fn mount_files(&mut self, open: &mut Vec<Next>) -> Result<()> {
+        let mut files = Files::new();
+        self.logins(&mut files, open).await?;
+        files.retain(|key, wanted| *wanted != secret_text(&self.passwords, key));
+        if !files.is_empty() {
+            let encode = |key, text: &str| object::secret_data(&[(key, text)])[key].take();
+            let data = files.iter().map(|(key, it)| (*key, it.as_ref().map(|it| encode(key, it))));
+            let patch = json!({
+                "metadata": { "resourceVersion": self.passwords["metadata"]["resourceVersion"] },
+                "data": data.collect::<Value>(),
+            });
+            self.passwords = self.kube.patch(SECRET, object::name(&self.passwords), patch).await?;
+        }
+        let version = object::digest(&self.passwords["data"]);
+        for pod in self.objects.pods.iter().filter(|it| !label(it, INSTANCE_LABEL).is_empty()) {
+            self.kube.annotate(pod, MOUNTED, &version).await;
+        }
+        Ok(())
+    }
+}
