@@ -42,9 +42,14 @@ impl Condition {
         match self.kind.as_str() {
             "Stalled" | "ApprovalNeeded" | "Unapplied" => self.status == "True",
             "Reconciling" | "Paused" => false,
-            _ => self.status != "True",
+            _ => self.status != "True" && !is_planned(&self.reason),
         }
     }
+}
+
+/// Whether `Ready` is false for this reason by design.
+pub fn is_planned(reason: &str) -> bool {
+    ["NoPrimaryYet", "Following", "Stopped"].contains(&reason)
 }
 
 /// The time in the form that Kubernetes stores.
@@ -57,7 +62,11 @@ pub fn stamp(of: &Value, conditions: &[Condition], now: &str) -> (Vec<Condition>
     let (mut all, mut changed) = (conditions.to_vec(), Vec::new());
     for new in &mut all {
         let old = items(of, "/status/conditions").iter().find(|old| old["type"] == new.kind);
-        let same = old.filter(|old| old["status"] == new.status);
+        // An outage counts from the end of a planned state.
+        let same = old.filter(|old| {
+            old["status"] == new.status
+                && is_planned(text(old, "/reason")) == is_planned(&new.reason)
+        });
         new.last_transition_time =
             same.map_or(now, |old| text(old, "/lastTransitionTime")).to_owned();
         new.observed_generation = of["metadata"]["generation"].as_i64().unwrap_or_default();

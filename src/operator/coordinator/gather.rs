@@ -89,6 +89,11 @@ impl Pass<'_> {
             }
             return Ok(());
         }
+        let is_intact =
+            |it: &Slot| it.usable_claim().is_some_and(|it| it.has_joined && !it.is_deleted);
+        if self.of.spec.new_cluster && facts.count(is_intact) == 0 {
+            return Ok(());
+        }
         let has_formed = self.of.status.as_ref().is_some_and(|it| it.cluster_id.is_some());
         facts.earlier_data = facts::earlier_data(self.of.name(), &self.kube.list(CLAIM, "").await?)
             .or_else(|| has_formed.then(|| "status.clusterId".to_owned()));

@@ -77,6 +77,7 @@ fn founding(facts: &Facts, slot: &Slot) -> Option<Step> {
     }
     match &slot.claim {
         None => Some(Step::CreateClaim),
+        Some(claim) if claim.is_copy => Some(Step::Retire(Flaw::Copy)),
         Some(claim) if claim.is_deleted => Some(Step::Retire(Flaw::Deleted)),
         Some(claim) => (claim.id.is_none() && slot.place().is_some()).then_some(Step::Found),
     }

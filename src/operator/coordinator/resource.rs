@@ -66,6 +66,9 @@ pub struct Spec {
     pub pod_template: Option<PodTemplate>,
     /// The operator changes no pod and no member. It still renews certificates.
     pub paused: bool,
+    /// Begins a new cluster if no node has its own volume any more, as after the restore of a namespace.
+    /// The old nodes must be gone. Their audit history and their open approvals are lost.
+    pub new_cluster: bool,
     pub issuer_ref: Option<IssuerRef>,
     pub certificates: Certificates,
     /// Each user gets a certificate, and a pod with the command line.
@@ -84,6 +87,7 @@ impl Default for Spec {
             resources: None,
             pod_template: None,
             paused: false,
+            new_cluster: false,
             issuer_ref: None,
             certificates: Certificates::default(),
             users: Vec::new(),

@@ -163,7 +163,9 @@ fn loss(facts: &Facts) -> Option<Finding> {
             && it.role() != NodeRole::Quarantined
     });
     let fix = match intact {
-        0 => "keep the claims of the databases, and give a new Coordinator another name",
+        0 => {
+            "if the old nodes are gone for good, set spec.newCluster, and delete the claims of empty volumes"
+        }
         _ => "set spec.paused, and run `regent recover-quorum` on an intact one",
     };
     (intact <= facts.count(|it| it.is_wanted) / 2).then(|| {

@@ -37,9 +37,12 @@ fn instance(name: &str, address: String, locality: Locality) -> Option<InstanceS
 ///
 /// The nodes judge what depends on the workers or on their own timing.
 pub fn wanted(name: &ServiceName, spec: &Spec) -> Result<Declaration, String> {
-    let policy = policy::read(&spec.policy)?;
+    let mut policy = policy::read(&spec.policy)?;
+    policy.follow = spec.outside_primary().map(|it| Box::new(it.follow()));
     let given = spec.postgresql.clone().unwrap_or_default();
     let parameters = given.parameters.into_iter().flatten();
+    // The agent's file has this one.
+    let parameters = parameters.filter(|it| it.0 != "wal_level" || spec.wal_level().is_none());
     let settings = Settings {
         parameters: parameters.map(|(name, value)| (name.to_ascii_lowercase(), value)).collect(),
         access: given.access.map(|lines| [lines, vec![LOCAL_ACCESS.to_owned()]].concat()),
@@ -51,11 +54,11 @@ pub fn wanted(name: &ServiceName, spec: &Spec) -> Result<Declaration, String> {
         Policy { survive: Survive::Instance, placement: Default::default(), ..policy.clone() };
     let sample = service(name, (1..=spec.instances).filter_map(made_up).collect(), anywhere);
     let problems = sample.validate(&Timing::FAST).into_iter().chain(settings.validate(&sample));
-    let mut problems: Vec<_> = problems.map(|it| format!("spec.{it}")).collect();
+    let field = |it| format!("spec.{it}").replace("spec.policy.follow", "spec.source.primary");
+    let mut problems: Vec<_> = problems.map(field).collect();
     problems.extend(super::catalog::problems(spec));
-    if spec.backup.iter().flat_map(|it| it.program.first()).any(|it| !it.starts_with('/')) {
-        problems.push("spec.backup.program: the path is relative; write the whole path".to_owned());
-    }
+    problems.extend(super::backup::problems(spec));
+    problems.extend(super::source::problems(name.as_str(), spec));
     if policy.check.as_ref().is_some_and(|it| it.user != spec.bootstrap.owner) {
         problems.push(
             "spec.policy.check.user: the agents lack its password; use bootstrap.owner".to_owned(),

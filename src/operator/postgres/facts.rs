@@ -52,6 +52,12 @@ impl Objects {
             && !self.slices.iter().any(|it| crate::router::is_rival(it, service))
     }
 
+    /// Whether the claim of an instance is another one than it has served on.
+    pub fn has_new_claim(&self, member: &Member) -> bool {
+        let both = member.claim.as_ref().zip(named(&self.claims, &member.name));
+        both.is_some_and(|(known, claim)| known != object::uid(claim))
+    }
+
     /// The major version that the init containers have read from their data directories.
     pub fn major(&self) -> Option<u32> {
         let inits = self.pods.iter().filter_map(|pod| container(pod, "init"));
@@ -71,6 +77,8 @@ pub struct Nodes {
     pub views: Vec<v1::InstanceView>,
     pub operation: Option<v1::Operation>,
     pub work: Option<v1::Work>,
+    pub outside: Option<v1::Outside>,
+    pub cutover: Option<v1::Cutover>,
 }
 
 impl Nodes {
@@ -80,6 +88,23 @@ impl Nodes {
 
     pub fn open_operation(&self) -> Option<&v1::Operation> {
         self.operation.as_ref().filter(|it| !it.over)
+    }
+
+    pub fn open_cutover(&self) -> Option<&v1::Cutover> {
+        self.cutover.as_ref().filter(|it| it.state == "open")
+    }
+
+    /// It follows an outside primary.
+    pub fn follows(&self) -> bool {
+        self.outside.as_ref().is_some_and(|it| !it.taken)
+    }
+
+    pub fn has_data(&self) -> bool {
+        self.role.instances.iter().any(|it| it.data.is_some())
+    }
+
+    pub fn pause_reason(&self) -> Option<&str> {
+        self.role.paused.as_ref().map(|it| it.reason.as_str())
     }
 
     pub fn address(&self, instance: &str) -> Option<&str> {
@@ -159,6 +184,7 @@ pub struct Instance {
     pub locality: Option<Locality>,
     pub is_drained: bool,
     pub lacks_claim: bool,
+    pub has_new_claim: bool,
     pub is_primary: bool,
     /// As in the health summary.
     pub state: String,
@@ -201,6 +227,7 @@ impl Instance {
                 .claims(name)
                 .iter()
                 .any(|it| named(&objects.claims, it).map_or(row.is_some(), is_lost)),
+            has_new_claim: objects.has_new_claim(member),
             is_primary: nodes.role.holder == name,
             state: quarantine
                 .as_ref()

@@ -25,7 +25,7 @@ pub fn address(ip: &str) -> String {
     if ip.contains(':') { format!("[{ip}]:{PORT}") } else { format!("{ip}:{PORT}") }
 }
 
-/// Gives a passfile the application's password, which the agents need for `policy.check`.
+/// Gives a passfile the password of a role: the application's for `policy.check`, or that of a source.
 pub fn with_app_line(passfile: &str, owner: &str, password: &str) -> String {
     let start = format!("*:*:*:{owner}:");
     let others = passfile.lines().filter(|it| !it.starts_with(&start));

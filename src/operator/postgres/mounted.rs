@@ -79,7 +79,18 @@ impl Pass<'_> {
         } else if catalog::problems(self.spec).is_empty() {
             files.insert(CATALOG, Some(catalog::file(self.spec, &passwords, salt).to_string()));
         }
-        files.insert("pgpass", passfile.map(|it| with_app_line(&it, owner, &app)));
+        let mut passfile = passfile.map(|it| with_app_line(&it, owner, &app));
+        if let Some(source) = self.spec.outside_primary().filter(|_| !self.record.is_started) {
+            let field = "source.primary.passwordSecret";
+            if let Some(password) = self.read_key(field, &source.password_secret, open).await? {
+                passfile = passfile.map(|it| with_app_line(&it, &source.user, &password));
+            }
+            if let Some(ca) = &source.ca {
+                let text = self.read_key("source.primary.ca", ca, open).await?;
+                files.extend(text.map(|it| (super::source::CA, Some(it))));
+            }
+        }
+        files.insert("pgpass", passfile);
         files.insert("app", Some(app));
         Ok(())
     }
@@ -87,6 +98,7 @@ impl Pass<'_> {
     pub async fn mount_files(&mut self, open: &mut Vec<Next>) -> Result<()> {
         let mut files = Files::new();
         self.logins(&mut files, open).await?;
+        self.backup_files(&mut files, open).await?;
         files.retain(|key, wanted| *wanted != secret_text(&self.passwords, key));
         if !files.is_empty() {
             let encode = |key, text: &str| object::secret_data(&[(key, text)])[key].take();

@@ -1,28 +1,36 @@
 //! The next step for one service: a pure function of the facts.
 //!
-//! No step is a failover. An instance that serves is stopped only while the instances that stay are
+//! No step promotes an instance without a proof or an approval. An instance that serves is stopped only while the instances that stay are
 //! healthy, and a primary only after a switchover, unless it is alone.
 
 use regent_core::role::condition::ConditionKind;
 use regent_core::spec::{Mode, SyncScope, TooFewSync};
 use regent_core::timing::Timing;
 use regent_rpc::convert::words::InstanceState::{Quarantined, Runs, Silent};
-use regent_rpc::convert::words::{Run, Writes};
+use regent_rpc::convert::words::Run;
+use regent_rpc::pb::v1::begin_cutover_request::{Depth, Goal};
 
 use super::declaration;
 use super::facts::{Instance, Nodes, describe};
 use super::record::{Build, Member, Record, Retired};
+use super::resource::Spec;
 
-/// The reasons of the operator's own pauses. It ends no other pause.
+/// The reasons of the operator's own pauses. It ends the first two, and no other pause.
 pub const UNTIL_ARMED: &str = "lease mode waits until each instance is armed";
 pub const WHILE_DELETED: &str = "the resource Postgres is deleted";
+pub const UNTIL_RESUMED: &str = "the volumes are restored, and the nodes are new. The loss is unknown: commits after the copy are missing";
 /// An empty volume leaves its quarantine by itself, when the sync set has changed.
 const QUARANTINE_PATIENCE_S: u64 = 15;
 /// After this time, an instance that is down or silent is not just restarting.
 const PATIENCE_S: u64 = 60;
 
 pub struct Facts<'a> {
+    /// `None`: the resource is not accepted.
+    pub spec: Option<&'a Spec>,
     pub record: &'a Record,
+    /// The major version that an agent reports now.
+    pub major: Option<u32>,
+    pub now_ms: u64,
     pub instances: &'a [Instance],
     pub nodes: &'a Nodes,
     /// `None`: the resource is not accepted, so the number stays.
@@ -51,7 +59,18 @@ pub enum Step {
         instances: Vec<String>,
         reason: String,
     },
-    PauseUntilArmed,
+    Cutover {
+        goal: Goal,
+        depth: Depth,
+        reason: String,
+    },
+    AbortCutover(u64),
+    TakeOver {
+        prepare: bool,
+    },
+    /// Opens the approval request for the promotion of a quarantined instance, with this reason.
+    AskForRecovery(String),
+    Pause(&'static str),
     Resume,
 }
 
@@ -74,12 +93,18 @@ pub fn plan(facts: &Facts<'_>) -> Vec<Next> {
         facts.problems(),
         facts.pause(),
         facts.weak(),
+        facts.open_cutover(),
+        facts.recovery(),
         facts.drain(),
         facts.volumes(),
         facts.forget(),
         facts.scale(),
         rollout,
         restart,
+        facts.source(),
+        facts.refused_takeover(),
+        facts.upgrade(),
+        facts.spec.and_then(|it| it.backup.as_ref()?.awaited(facts.nodes, facts.now_ms)),
         facts.failing(),
         facts.unrest(&[]).map(Next::Wait),
     ];
@@ -109,6 +134,7 @@ impl Facts<'_> {
         let pause = self.nodes.role.paused.as_ref();
         let operation =
             self.nodes.open_operation().map(|it| format!("{} {} is under way", it.kind, it.id));
+        let operation = operation.or(self.nodes.open_cutover().map(super::upgrade::progress));
         operation.or(pause.map(|it| format!("{} has paused the service: {}", it.by, it.reason)))
     }
 
@@ -120,7 +146,7 @@ impl Facts<'_> {
         {
             return Some(why);
         }
-        if self.nodes.health.writes() != Some(Writes::Ok) {
+        if !self.nodes.takes_writes() && !self.nodes.follows() {
             return Some(format!("writes are not confirmed: {}", self.nodes.problem()));
         }
         if let Some(work) = self.nodes.work.as_ref().filter(|it| it.end.is_empty()) {
@@ -131,13 +157,24 @@ impl Facts<'_> {
             |it: &Instance| settings.never_sync().iter().any(|name| name.as_str() == it.name);
         let lacks_member = spec.policy.placement.sync_scope != SyncScope::Region
             && others.any(|it| !it.is_primary && !it.is_sync && !is_exempt(it));
-        if !self.is_lease_mode() && (lacks_member || !self.nodes.role.covered) {
+        if !self.is_lease_mode()
+            && !self.nodes.follows()
+            && (lacks_member || !self.nodes.role.covered)
+        {
             return Some("the sync set is changing".to_owned());
         }
         self.is_settling.then(|| "waiting for the agents' reports".to_owned())
     }
 
-    fn when_calm(&self, except: &[String], next: Next) -> Next {
+    /// Each pod has the build that the resource asks for, and no restart is due.
+    pub(super) fn is_rolled_out(&self) -> bool {
+        let Record { target, is_started, .. } = self.record;
+        self.spec.is_some_and(|it| target.changed_by(it, *is_started) == *target)
+            && self.rollout().is_none()
+            && self.restart().is_none()
+    }
+
+    pub(super) fn when_calm(&self, except: &[String], next: Next) -> Next {
         self.unrest(except).map_or(next, Next::Wait)
     }
 
@@ -155,8 +192,18 @@ impl Facts<'_> {
         // After a re-creation, a primary whose pod is only slow must not be failed over.
         let is_back =
             self.instances.iter().all(|it| !it.is(Silent) || it.state_age_s >= PATIENCE_S);
-        match self.nodes.role.paused.as_ref().map(|it| it.reason.as_str()) {
-            None if must_wait => Some(Next::Do(Step::PauseUntilArmed)),
+        let is_restored = self.record.is_started
+            && !self.nodes.is_established
+            && self.instances.iter().any(|it| it.has_new_claim);
+        match self.nodes.pause_reason() {
+            None if is_restored => self.nodes.spec().map(|_| Next::Do(Step::Pause(UNTIL_RESUMED))),
+            None if must_wait => Some(Next::Do(Step::Pause(UNTIL_ARMED))),
+            Some(UNTIL_RESUMED) => {
+                let fix =
+                    "make sure that the original runs nowhere, and accept that by `regent resume";
+                let message = format!("{UNTIL_RESUMED}; {fix} {}`", self.nodes.role.service);
+                Some(Next::Stall(super::status::LOSS_UNKNOWN, message))
+            }
             Some(UNTIL_ARMED | WHILE_DELETED) if !must_wait && is_back => {
                 Some(Next::Do(Step::Resume))
             }
@@ -230,6 +277,17 @@ impl Facts<'_> {
             .then_some(Next::Stall("DrainBlocked", message))
     }
 
+    /// Only an approver can start a service whose volumes are all copies. After an abort it asks no more.
+    fn recovery(&self) -> Option<Next> {
+        let is_old = |it: &Instance| it.is(Quarantined) && it.state_age_s >= QUARANTINE_PATIENCE_S;
+        let epoch = self.nodes.role.epoch?.revision;
+        let reason = format!("all volumes of epoch {epoch} have come back under new claims");
+        let has_asked = self.nodes.operation.as_ref().is_some_and(|it| it.reason.contains(&reason));
+        let are_copies = self.instances.iter().all(|it| is_old(it) && it.has_new_claim);
+        (are_copies && !has_asked && self.nodes.role.paused.is_none())
+            .then_some(Next::Do(Step::AskForRecovery(reason)))
+    }
+
     /// A lost or restored volume gets a new instance, and only while another instance is the running primary.
     fn volumes(&self) -> Option<Next> {
         let is_old = |it: &Instance| it.is(Quarantined) && it.state_age_s >= QUARANTINE_PATIENCE_S;
@@ -237,26 +295,22 @@ impl Facts<'_> {
         let lost = all.min_by_key(|it| (it.is_primary, it.serves()))?;
         let cause = if lost.lacks_claim { Retired::ClaimDeleted } else { Retired::Quarantined };
         let retire = Next::Do(Step::Retire(vec![lost.name.clone()], cause));
-        Some(
-            if self.nodes.role.instances.iter().all(|it| it.data.is_none())
-                && !self.nodes.is_established
-            {
-                retire
-            } else if !self.primary().is_some_and(Instance::serves) {
-                let fix = "no primary runs, so all volumes stay; see `regent explain`";
-                Next::Stall("VolumeLost", format!("{}, and {fix}", lost.describe()))
-            } else if !lost.serves() {
-                self.busy().map_or(retire, Next::Wait)
-            } else if self.instances.len()
-                < self.record.members.len().max(self.wanted_count.unwrap_or(0))
-            {
-                Next::Wait("another instance is being replaced".to_owned())
-            } else if lost.is_primary {
-                self.when_spared(lost, self.hand_over(lost, "VolumeLost", lost.describe()))
-            } else {
-                self.when_spared(lost, retire)
-            },
-        )
+        Some(if !self.nodes.has_data() && !self.nodes.is_established || self.nodes.follows() {
+            retire
+        } else if !self.primary().is_some_and(Instance::serves) {
+            let fix = "no primary runs, so all volumes stay; see `regent explain`";
+            Next::Stall("VolumeLost", format!("{}, and {fix}", lost.describe()))
+        } else if !lost.serves() {
+            self.busy().map_or(retire, Next::Wait)
+        } else if self.instances.len()
+            < self.record.members.len().max(self.wanted_count.unwrap_or(0))
+        {
+            Next::Wait("another instance is being replaced".to_owned())
+        } else if lost.is_primary {
+            self.when_spared(lost, self.hand_over(lost, "VolumeLost", lost.describe()))
+        } else {
+            self.when_spared(lost, retire)
+        })
     }
 
     fn forget(&self) -> Option<Next> {
@@ -337,7 +391,8 @@ impl Facts<'_> {
         let one = outdated.min_by_key(|it| {
             (!is_stuck(it), it.is_primary, it.is_healthy(), self.build(it) != target)
         })?;
-        let is_new = !self.nodes.is_established;
+        let has_readers = self.nodes.follows() && self.instances.iter().any(Instance::serves);
+        let is_new = !self.nodes.is_established && !has_readers;
         let needs_pod =
             is_new || is_stuck(one) || one.pod.as_ref().is_none_or(|it| it.inputs != inputs);
         let step = if self.build(one) != target {

@@ -110,7 +110,9 @@ fn containers(record: &Record, member: &Member) -> [Value; 3] {
     let (state, log) = (format!("{VOLUME}/state/fencer"), format!("{VOLUME}/data.log"));
     let fencer = [REGENT, "fencer", "container", "--state-dir", &state, "--log", &log];
     let agent = [REGENT, "agent", "--container", "--config", CONFIG];
-    let mut init = container("init", &inputs.image, &init, &mounts);
+    let version = format!("cat {VOLUME}/data/PG_VERSION >/dev/termination-log || true");
+    let init = if inputs.awaits_source { &["sh", "-c", &version] } else { &init[..] };
+    let mut init = container("init", &inputs.image, init, &mounts);
     let mut postgres = container("postgres", &inputs.image, &fencer, &mounts);
     let mut agent = container("agent", &inputs.image, &agent, &mounts);
     postgres["resources"] = resources(inputs.resources.as_ref(), "250m", "256Mi");
@@ -178,15 +180,13 @@ pub struct Surroundings<'a> {
     pub trust_domain: &'a str,
     pub claims: &'a [&'a Value],
     pub fence_budget_ms: Option<u64>,
-    pub backup_every: Option<&'a str>,
+    pub backup_every_ms: Option<i64>,
 }
 
 pub fn config_map(owner: Owner<'_>, member: &Member, around: &Surroundings<'_>) -> Value {
     let [cert, key, ca] =
         ["tls.crt", "tls.key", "ca.crt"].map(|it| format!("/etc/regent/tls/{it}"));
-    let every = around.backup_every.and_then(|it| it.parse::<jiff::SignedDuration>().ok());
-    let backup =
-        |program| json!({ "program": program, "every_ms": every.map(|it| it.as_secs() * 1000) });
+    let backup = |program| json!({ "program": program, "every_ms": around.backup_every_ms });
     let file = object::without_nulls(json!({
         "service": owner.name(),
         "instance": member.name,
@@ -200,6 +200,7 @@ pub fn config_map(owner: Owner<'_>, member: &Member, around: &Surroundings<'_>) 
         "postgres": {
             "data_dir": format!("{VOLUME}/data"),
             "wal_dir": (around.claims.len() > 1).then(|| format!("{WAL_VOLUME}/wal")),
+            "wal_level": member.build.pod.has_logical_wal.then_some("logical"),
             "listen_host": "*",
             "port": PORT,
             "socket_dir": "/run/regent",

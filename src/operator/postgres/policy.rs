@@ -1,5 +1,5 @@
 //! The field `policy`. The core's table of keys gives both its schema and its reader. The field has no
-//! `read_weights`, and no `follow`: the operator makes the first data itself.
+//! `read_weights`, and no `follow`, which the field `source` gives.
 
 use regent_core::spec::{KeyKind, KeyValue, Mode, POLICY_KEYS, Policy, PolicyKey};
 use schemars::{Schema, SchemaGenerator, json_schema};

@@ -104,7 +104,9 @@ pub fn deployment(
     let mut template = pod::template(owner.labels("pooler"), &[sync], &[bouncer], volumes);
     let placement = build.pod.template.placement();
     placement.merge_into(&mut template);
-    let inputs = digest(&without_nulls(json!([image, build.regent_image, placement])));
+    let mut inputs = vec![json!(image), json!(build.regent_image), json!(placement)];
+    inputs.extend(build.pod.awaits_source.then(|| json!(record.bootstrap)));
+    let inputs = digest(&without_nulls(inputs.into()));
     template["metadata"]["annotations"][INPUTS] = json!(inputs);
     let kept =
         present.map(|it| &it["spec"]["template"]).filter(|it| annotation(it, INPUTS) == inputs);

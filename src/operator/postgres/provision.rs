@@ -150,9 +150,14 @@ impl Pass<'_> {
             trust_domain: &self.link.trust_domain,
             claims: &claims,
             fence_budget_ms: declaration::fence_budget_ms(self.spec, &self.timing(), nodes),
-            backup_every: self.spec.backup.as_ref().map(|it| it.every.as_str()),
+            backup_every_ms: self.spec.backup.as_ref().and_then(|it| it.every_ms()),
         };
-        self.kube.apply(api::CONFIG_MAP, pod::config_map(self.owner, member, &around)).await?;
+        // No agent starts without its file, so no restored volume gets the first grant before the pause.
+        if self.is_restored(nodes) {
+            self.remove(&[api::CONFIG_MAP], name).await?;
+        } else {
+            self.kube.apply(api::CONFIG_MAP, pod::config_map(self.owner, member, &around)).await?;
+        }
         self.kube
             .apply(api::STATEFUL_SET, pod::stateful_set(self.owner, &self.record, member))
             .await

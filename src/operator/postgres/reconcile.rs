@@ -19,14 +19,14 @@ use super::record::{self, Record};
 use super::resource::Spec;
 use super::sight::Login;
 use super::status::{self, Report};
-use super::{declaration, deletion, passwords};
+use super::{declaration, deletion, passwords, source};
 use crate::api::{self, Kind, Kube};
 use crate::controller::Context;
 use crate::coordinator::{self, Link};
 use crate::error::{Error, Result};
 use crate::object::{self, POSTGRES_LABEL, annotation, label, text};
 
-/// At rest, a reconciliation costs two reads at the nodes, and no request to the API server.
+/// At rest, a reconciliation costs three reads at the nodes. It asks the API server only for the user's Secrets.
 const AT_REST: Duration = Duration::from_secs(2);
 const AT_WORK: Duration = Duration::from_secs(1);
 
@@ -146,7 +146,16 @@ async fn work(
     if spec.paused {
         return Ok(());
     }
-    pass.change(wanted.ok().as_ref(), &nodes, &mut memory, report).await
+    let mut wanted = wanted.ok();
+    if let Some((declared, _)) = wanted.as_mut().filter(|_| pass.record.is_started) {
+        declared.policy.follow = None;
+    }
+    if source::is_abandoned(spec, &nodes) {
+        let why = "spec.source.primary: it is removed before its takeover; set it again, or delete the Postgres";
+        report.open.push(Next::Stall("InvalidSpec", why.to_owned()));
+        wanted = None;
+    }
+    pass.change(wanted.as_ref(), &nodes, &mut memory, report).await
 }
 
 impl Pass<'_> {
@@ -178,7 +187,27 @@ impl Pass<'_> {
         }
         let mut record = self.record.clone();
         record.sets_password |= report.sight.login == Some(Login::Works);
+        record.is_started |= nodes.is_established;
+        record.bootstrap = self.spec.bootstrap.clone();
+        record.major = record.major.or(self.objects.major());
+        record.note_cutover(nodes.cutover.as_ref(), report.sight.major);
+        let is_accepted = !record.is_started || nodes.pause_reason() == Some(plan::UNTIL_RESUMED);
+        for member in &mut record.members {
+            let serves = report.instances.iter().any(|it| it.name == member.name && it.serves());
+            if let Some(claim) =
+                named(&self.objects.claims, &member.name).filter(|_| serves || is_accepted)
+            {
+                member.claim = Some(object::uid(claim).to_owned());
+            }
+        }
+        report.record = Some(record.clone());
         self.save(record).await
+    }
+
+    /// The claims are copies, and the nodes know nothing of the service's past.
+    pub fn is_restored(&self, nodes: &Nodes) -> bool {
+        let is_copy = |it| self.objects.has_new_claim(it);
+        self.record.is_started && !nodes.is_established && self.record.active().any(is_copy)
     }
 
     async fn change(
@@ -211,7 +240,10 @@ impl Pass<'_> {
         let pods = self.kube.cached(api::POD).await?;
         let pods_move = pods.iter().any(|it| is_moving(it, &self.spec.coordinator));
         let open = plan::plan(&Facts {
+            spec: wanted.map(|_| self.spec),
             record: &self.record,
+            major: report.sight.major,
+            now_ms: jiff::Timestamp::now().as_millisecond().unsigned_abs(),
             instances: &report.instances,
             nodes,
             wanted_count: wanted.filter(|_| may_scale).map(|_| count),
@@ -230,7 +262,7 @@ impl Pass<'_> {
                 other => report.open.push(other),
             }
         }
-        if !report.is_routed {
+        if !report.is_routed && !nodes.follows() {
             report.open.push(Next::Wait("the Service -rw does not lead to a primary".to_owned()));
         }
         if self.spec.has_catalog()
@@ -286,5 +318,7 @@ async fn read_nodes(client: &Client, name: &ServiceName) -> Result<Nodes> {
         views: explained.instances,
         operation: explained.operation,
         work: service.work,
+        outside: explained.outside,
+        cutover: client.show_cutover(name).await?,
     })
 }

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::resource::{Bootstrap, Resources, Spec};
 use crate::object::{digest, without_nulls};
-use crate::workload::PodTemplate;
+use crate::workload::{FreeForm, PodTemplate};
 
 pub const ANNOTATION: &str = "regent.example.org/record";
 
@@ -32,6 +32,14 @@ pub struct Record {
     /// begins when the Secret has logged in: its application may use a password that was set by hand.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub sets_password: bool,
+    /// The service has had a primary.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub is_started: bool,
+    /// The version of the data that a cutover has kept, if it is another one. Each image needs it.
+    pub kept_major: Option<u32>,
+    /// The cutover that has kept it, if `spec.upgrade` has begun that.
+    pub kept_by: Option<u64>,
+    pub upgrade: Option<super::upgrade::Ended>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -40,6 +48,8 @@ pub struct Member {
     pub build: Build,
     /// Its pod is stopped. It stays in the record while it is declared.
     pub retired: Option<Retired>,
+    /// The UID of the claim on which it has last served. A restored claim has another one.
+    pub claim: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,6 +77,11 @@ pub struct Inputs {
     pub agent_resources: Option<Resources>,
     pub template: PodTemplate,
     pub backup_program: Option<Vec<String>>,
+    /// The pod makes no empty database.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub awaits_source: bool,
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub has_logical_wal: bool,
 }
 
 impl Inputs {
@@ -78,15 +93,29 @@ impl Inputs {
 
 impl Build {
     /// The build of a resource. An image that the resource does not name stays as in `self`.
-    pub fn changed_by(&self, spec: &Spec) -> Self {
+    pub fn changed_by(&self, spec: &Spec, is_started: bool) -> Self {
+        let mut template = spec.pod_template.clone().unwrap_or_default();
+        if spec.configures_pgbackrest() {
+            let file = format!("{}/{}", super::mounted::DIRECTORY, super::backup::CONFIG);
+            let variable = json!({ "name": "PGBACKREST_CONFIG", "value": file });
+            template.env.get_or_insert_default().insert(0, FreeForm(variable));
+        }
+        // PostgreSQL would not start with a logical slot and less, so the level stays after an upgrade.
+        let upgrades = spec.upgrade.as_ref().is_some_and(|it| it.needs_logical_wal());
         Self {
             regent_image: spec.regent_image.as_ref().unwrap_or(&self.regent_image).clone(),
             pod: Inputs {
                 image: spec.image.as_ref().unwrap_or(&self.pod.image).clone(),
                 resources: spec.resources.clone(),
                 agent_resources: spec.agent_resources.clone(),
-                template: spec.pod_template.clone().unwrap_or_default(),
+                template,
                 backup_program: spec.backup.as_ref().map(|it| it.program.clone()),
+                awaits_source: if is_started {
+                    self.pod.awaits_source
+                } else {
+                    spec.source.is_some()
+                },
+                has_logical_wal: spec.wal_level().unwrap_or(self.pod.has_logical_wal || upgrades),
             },
         }
     }
@@ -102,10 +131,14 @@ impl Record {
             bootstrap: spec.bootstrap.clone(),
             has_wal_claims: spec.wal_storage.is_some(),
             major: None,
-            target: usual.changed_by(spec),
+            target: usual.changed_by(spec, false),
             last_number: 0,
             members: Vec::new(),
             sets_password: true,
+            is_started: false,
+            kept_major: None,
+            kept_by: None,
+            upgrade: None,
         };
         for _ in 0..spec.instances {
             record.add(service);
@@ -116,7 +149,8 @@ impl Record {
     pub fn add(&mut self, service: &str) -> String {
         self.last_number += 1;
         let name = format!("{service}-{}", self.last_number);
-        self.members.push(Member { name: name.clone(), build: self.target.clone(), retired: None });
+        let build = self.target.clone();
+        self.members.push(Member { name: name.clone(), build, retired: None, claim: None });
         name
     }
 
@@ -134,7 +168,7 @@ impl Record {
     pub fn mismatch(&self, spec: &Spec) -> Option<String> {
         let (field, kept) = if spec.coordinator != self.coordinator {
             ("coordinator", self.coordinator.clone())
-        } else if spec.bootstrap != self.bootstrap {
+        } else if spec.bootstrap != self.bootstrap && spec.source.is_none() {
             ("bootstrap", json!(self.bootstrap).to_string())
         } else if spec.wal_storage.is_some() != self.has_wal_claims {
             ("walStorage", if self.has_wal_claims { "this field" } else { "none" }.to_owned())

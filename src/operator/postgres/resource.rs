@@ -55,7 +55,7 @@ pub struct Spec {
     pub resources: Option<Resources>,
     /// Requests and limits of the container agent, which also runs clones and backups.
     pub agent_resources: Option<Resources>,
-    /// The application's database. It cannot change.
+    /// The application's database. It can change only with a source, which must have the role and the database.
     #[serde(default)]
     pub bootstrap: Bootstrap,
     /// Roles that the primary keeps as declared. An entry for bootstrap.owner can name its password.
@@ -78,7 +78,11 @@ pub struct Spec {
     /// Additions to each pod of an instance.
     pub pod_template: Option<PodTemplate>,
     /// Archives WAL and takes base backups. The program gets the variables and volumes of podTemplate.
-    pub backup: Option<Backup>,
+    pub backup: Option<super::backup::Backup>,
+    /// Where the first data comes from. It counts only until the service has had a primary.
+    pub source: Option<super::source::Source>,
+    /// A step of an upgrade to another major version. A changed image alone starts none.
+    pub upgrade: Option<super::upgrade::Upgrade>,
     /// PgBouncer, which holds the application's sessions during a switchover.
     pub pooler: Option<Pooler>,
     /// Drills that run by themselves. The pod NAME-probe runs and measures them.
@@ -89,6 +93,12 @@ pub struct Spec {
 }
 
 impl Spec {
+    /// Whether the parameters ask for logical WAL, if they name a level that Regent allows.
+    pub fn wal_level(&self) -> Option<bool> {
+        let level = self.postgresql.as_ref()?.parameters.as_ref()?.get("wal_level")?;
+        ["logical", "replica"].contains(&&**level).then_some(level == "logical")
+    }
+
     pub fn has_catalog(&self) -> bool {
         self.roles.iter().flatten().count() + self.databases.iter().flatten().count() > 0
     }
@@ -116,7 +126,7 @@ fn rules() -> Value {
         rule(".coordinator", "self.coordinator == oldSelf.coordinator", NEW_RESOURCE),
         rule(
             ".bootstrap",
-            "self.bootstrap == oldSelf.bootstrap",
+            "self.bootstrap == oldSelf.bootstrap || has(self.source)",
             "it cannot change; use spec.roles and spec.databases"
         ),
         rule(".walStorage", "has(self.walStorage) == has(oldSelf.walStorage)", NEW_RESOURCE),
@@ -193,23 +203,6 @@ pub struct Postgresql {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
-#[serde(default)]
-pub struct Backup {
-    /// A backup program of the image by its whole path, and its arguments.
-    #[schemars(length(min = 1))]
-    pub program: Vec<String>,
-    /// The primary takes a base backup when the newest is this old, such as 30m or 24h.
-    #[schemars(regex(pattern = "^[1-9][0-9]{0,2}[mh]$"))]
-    pub every: String,
-}
-
-impl Default for Backup {
-    fn default() -> Self {
-        Self { program: vec!["/usr/share/regent/pgbackrest".to_owned()], every: "24h".to_owned() }
-    }
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Pooler {
     #[serde(default = "count::<2>")]
     #[schemars(range(min = 1, max = 32))]
@@ -235,7 +228,23 @@ pub struct Status {
     pub instances: Vec<InstanceStatus>,
     /// The newest failover or switchover.
     pub last_operation: Option<Operation>,
+    /// The newest restore or upgrade.
+    pub last_cutover: Option<Cutover>,
+    /// The major version of the data.
+    pub major_version: Option<i64>,
+    /// The end of the newest backup.
+    pub last_backup: Option<String>,
     pub conditions: Vec<Condition>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Cutover {
+    pub id: i64,
+    pub title: String,
+    /// open, done or given-up.
+    pub state: String,
+    /// The plan, the proofs, and what is given up.
+    pub notes: Vec<String>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]

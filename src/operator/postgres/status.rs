@@ -9,13 +9,15 @@ use serde_json::Value;
 use super::facts::{self, Instance, Nodes};
 use super::plan::Next;
 use super::record::Record;
-use super::resource::{InstanceStatus, Operation, Spec, Status};
+use super::resource::{Cutover, InstanceStatus, Operation, Spec, Status};
 use super::sight::{Login, Sight};
-use crate::condition::Condition;
+use crate::condition::{self, Condition};
 use crate::object::{items, text};
 
 /// The reason of a change that waits for approvers.
 pub const GUARDED: &str = "ChangeGuarded";
+/// The same of restored volumes that wait for an operator.
+pub const LOSS_UNKNOWN: &str = "LossUnknown";
 const OUTAGE_S: i64 = 120;
 
 /// What one reconciliation has found.
@@ -62,6 +64,17 @@ impl Report {
                 to: it.to,
                 out: it.out,
                 complete: it.complete,
+            }),
+            last_cutover: nodes.and_then(|it| it.cutover.clone()).map(|it| Cutover {
+                id: it.id.cast_signed(),
+                title: it.title,
+                state: it.state,
+                notes: [it.notes, it.given_up].concat(),
+            }),
+            major_version: self.record.as_ref().and_then(|it| it.major).map(i64::from),
+            last_backup: nodes.and_then(|it| {
+                let at = it.health.restorable.as_ref()?.newest_backup_ms?.cast_signed();
+                Some(format!("{:.0}", jiff::Timestamp::from_millisecond(at).ok()?))
             }),
             conditions: self.conditions(spec),
         }
@@ -124,6 +137,7 @@ impl Report {
             _ if nodes.declared.is_none() => {
                 (Some(false), "NoPrimaryYet", "the service is not declared yet".to_owned())
             }
+            _ if nodes.follows() => (Some(false), "Following", nodes.problem()),
             _ if !nodes.is_established => (Some(false), "NoPrimaryYet", nodes.problem()),
             Some(Writes::Down) => (Some(false), "WritesDown", nodes.problem()),
             // A quarantined agent sends no reports, so the nodes do not know about writes.
@@ -213,7 +227,7 @@ fn healthy(health: &v1::ServiceHealth) -> Condition {
 pub fn outage(resource: &Value, now: jiff::Timestamp) -> Option<Next> {
     let ready = items(resource, "/status/conditions").iter().find(|it| it["type"] == "Ready")?;
     let since = text(ready, "/lastTransitionTime").parse().ok()?;
-    let is_out = ready["status"] != "True" && ready["reason"] != "NoPrimaryYet";
+    let is_out = ready["status"] != "True" && !condition::is_planned(text(ready, "/reason"));
     (is_out && now.duration_since(since).as_secs() > OUTAGE_S)
         .then(|| Next::Stall("NotReady", text(ready, "/message").to_owned()))
 }
@@ -233,7 +247,7 @@ fn approval(nodes: &Nodes, left: &[Next]) -> Condition {
         Some((problem, None)) => {
             Condition::new("ApprovalNeeded", true, "ApprovalWaits", facts::describe(problem))
         }
-        None => match left.iter().find(|it| matches!(it, Next::Stall(GUARDED, _))) {
+        None => match left.iter().find(|it| matches!(it, Next::Stall(GUARDED | LOSS_UNKNOWN, _))) {
             Some(Next::Stall(reason, why)) => Condition::new("ApprovalNeeded", true, reason, why),
             _ => Condition::new("ApprovalNeeded", false, "AsExpected", ""),
         },

@@ -2,12 +2,15 @@
 
 use std::time::{Duration, Instant};
 
+use futures::TryFutureExt as _;
+use futures::future::BoxFuture;
 use regent_core::command::Expect;
 use regent_core::id::Revision;
 use regent_core::role::WorkKind;
 use regent_core::spec::Mode;
 use regent_rpc::client::{CallError, CallErrorKind, Wanted};
 use regent_rpc::convert::common::epoch_in;
+use regent_rpc::pb::v1;
 use serde_json::json;
 
 use super::declaration::Declaration;
@@ -98,7 +101,10 @@ impl Pass<'_> {
                         client.declare_service(spec, Some(settings), expect, false).await?;
                     done.revisions.0 = answer.service.unwrap_or_default().changed;
                     memory.changed_at = Some(Instant::now());
-                    if nodes.declared.is_none() && spec.policy.mode == Mode::Lease {
+                    if nodes.declared.is_none()
+                        && !self.is_restored(nodes)
+                        && spec.policy.mode == Mode::Lease
+                    {
                         client.pause(&self.service, UNTIL_ARMED).await?;
                     }
                     let message = format!("the declaration has revision {}", done.revisions.0);
@@ -128,22 +134,26 @@ impl Pass<'_> {
 
     /// Makes the resource's build the target, after its trial. Without data there is nothing to protect.
     pub async fn try_build(&mut self) -> Result<Option<Next>> {
-        let major = self.objects.major().or(self.record.major);
-        self.save(Record { major, ..self.record.clone() }).await?;
-        let (name, target) = (self.owner.child("trial"), self.record.target.changed_by(self.spec));
-        if let Some(major) = major.filter(|_| target != self.record.target) {
+        let (name, Record { major, kept_major, is_started, .. }) =
+            (self.owner.child("trial"), &self.record);
+        let target = self.record.target.changed_by(self.spec, *is_started);
+        let majors = Vec::from_iter([*major, *kept_major].into_iter().flatten());
+        if (*is_started || major.is_some()) && target != self.record.target {
             if named(&self.objects.sets, &name)
-                .is_some_and(|it| !trial::is_of(&it["spec"]["template"], &target))
+                .is_some_and(|it| !trial::is_of(&it["spec"]["template"], &target, &majors))
             {
                 self.remove(&[api::STATEFUL_SET], &name).await?;
             }
             let set = self
                 .kube
-                .apply(api::STATEFUL_SET, trial::stateful_set(self.owner, &target, major))
+                .apply(api::STATEFUL_SET, trial::stateful_set(self.owner, &target, &majors))
                 .await?;
-            if let Some(next) =
-                trial::judge(&set, self.objects.pod(&name), &target, jiff::Timestamp::now())
-            {
+            if let Some(next) = trial::judge(
+                &set,
+                self.objects.pod(&name),
+                (&target, &majors),
+                jiff::Timestamp::now(),
+            ) {
                 return Ok(Some(next));
             }
         }
@@ -191,9 +201,9 @@ impl Pass<'_> {
                 memory.changed_at = Some(Instant::now());
                 ("AgentUpgraded", format!("giving the agent of {name} the program of {image}"))
             }
-            Step::PauseUntilArmed => {
-                self.link.client.pause(&self.service, UNTIL_ARMED).await?;
-                ("ServicePaused", UNTIL_ARMED.to_owned())
+            Step::Pause(reason) => {
+                self.link.client.pause(&self.service, reason).await?;
+                ("ServicePaused", (*reason).to_owned())
             }
             Step::Resume => {
                 self.link
@@ -202,26 +212,61 @@ impl Pass<'_> {
                     .await?;
                 ("ServiceResumed", "ending the operator's pause".to_owned())
             }
-            Step::Switchover { to, reason } => {
-                let (service, seen) = (self.service.clone(), nodes.role.epoch.map(epoch_in));
-                let wanted = Wanted { service, to: to.parse().ok(), reason: reason.clone(), seen };
-                let call = async { self.link.client.switchover(&wanted).await.map(drop) };
-                return self
-                    .ask(&step, &format!("a switchover to {to}: {reason}"), call, memory)
-                    .await;
-            }
-            Step::Restart { instances, reason } => {
-                let names: Vec<_> = instances.iter().filter_map(|it| it.parse().ok()).collect();
-                let kind = WorkKind::Restart { in_place: false };
-                let call = async {
-                    self.link.client.begin_work(&self.service, kind, &names, reason).await.map(drop)
-                };
-                return self.ask(&step, &format!("a restart: {reason}"), call, memory).await;
-            }
+            _ => return self.request(&step, nodes, memory).await,
         };
         self.save(record).await?;
         self.kube.event(self.owner.0, false, reason, &message).await?;
         Ok(Next::Wait(message))
+    }
+
+    /// The steps that the nodes carry out.
+    async fn request(&self, step: &Step, nodes: &Nodes, memory: &mut Memory) -> Result<Next> {
+        let (client, service) = (&self.link.client, &self.service);
+        let wanted = |to: &str, reason: &String| {
+            let (service, seen) = (service.clone(), nodes.role.epoch.map(epoch_in));
+            Wanted { service, to: to.parse().ok(), reason: reason.clone(), seen }
+        };
+        let (what, call): (String, BoxFuture<'_, _>) = match step {
+            Step::Switchover { to, reason } => (
+                format!("a switchover to {to}: {reason}"),
+                Box::pin(async move { client.switchover(&wanted(to, reason)).await.map(drop) }),
+            ),
+            Step::AskForRecovery(reason) => (
+                format!("an approval of an unknown loss: {reason}"),
+                Box::pin(async move { client.failover(&wanted("", reason)).await.map(drop) }),
+            ),
+            Step::Restart { instances, reason } => {
+                let names: Vec<_> = instances.iter().filter_map(|it| it.parse().ok()).collect();
+                let kind = WorkKind::Restart { in_place: false };
+                let call =
+                    async move { client.begin_work(service, kind, &names, reason).await.map(drop) };
+                (format!("a restart: {reason}"), Box::pin(call))
+            }
+            Step::Cutover { goal, depth, reason } => {
+                let wanted = v1::BeginCutoverRequest {
+                    request: None,
+                    service: service.to_string(),
+                    goal: Some(goal.clone()),
+                    depth: (*depth).into(),
+                    reason: reason.clone(),
+                };
+                (
+                    format!("a cutover: {reason}"),
+                    Box::pin(client.begin_cutover(wanted).map_ok(drop)),
+                )
+            }
+            Step::AbortCutover(id) => {
+                let call = client.abort_cutover(service, *id, "the resource asks for it no more");
+                (format!("the abort of cutover {id}"), Box::pin(call.map_ok(drop)))
+            }
+            Step::TakeOver { prepare } => {
+                let call = client.take_over(service, *prepare, "spec.source.primary.takeover");
+                let what = if *prepare { "the approval of a takeover" } else { "a takeover" };
+                (what.to_owned(), Box::pin(call.map_ok(drop)))
+            }
+            other => return Err(Error::other(format!("{other:?} is no request to the nodes"))),
+        };
+        self.ask(step, &what, call, memory).await
     }
 
     async fn ask(
@@ -232,13 +277,14 @@ impl Pass<'_> {
         memory: &mut Memory,
     ) -> Result<Next> {
         let message = format!("asking for {what}");
+        // Clients wait from the stop of the source until the next attempt.
+        let longest =
+            if matches!(step, Step::TakeOver { .. }) { REPEAT_AFTER } else { LONGEST_PAUSE };
         let last = memory.asked.as_ref().filter(|it| it.step == *step);
         if last.is_none_or(|it| it.repeat_at <= Instant::now()) {
             let refusal = call.await.err().map(refusal).transpose()?;
-            let (pause, is_begun) = (
-                last.map_or(SHORTEST_PAUSE, |it| LONGEST_PAUSE.min(it.pause * 2)),
-                refusal.is_none(),
-            );
+            let (pause, is_begun) =
+                (last.map_or(SHORTEST_PAUSE, |it| longest.min(it.pause * 2)), refusal.is_none());
             memory.asked = Some(Asked {
                 step: step.clone(),
                 repeat_at: Instant::now() + pause,

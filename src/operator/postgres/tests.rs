@@ -1,5 +1,7 @@
 //! The pure parts, on a service whose primary is `db-1`. Each instance has a zone of its own.
 
+mod cutovers;
+
 use std::time::{Duration, Instant};
 
 use regent_core::id::Locality;
@@ -76,6 +78,9 @@ impl World {
         let Self { record, instances, nodes, spec, awaits_evictions } = self;
         let wanted_count = Some(spec.instances as usize);
         plan::plan(&Facts {
+            spec: Some(spec),
+            major: record.major,
+            now_ms: 100_000,
             record,
             instances,
             nodes,
@@ -264,7 +269,7 @@ fn lease_mode_gets_no_first_primary_while_an_instance_is_weak() {
     let mut world = World::new(json!({ "policy": { "mode": "lease" } }));
     (world.nodes.is_established, world.instances[2].is_armed) = (false, Some(false));
     world.instances[2].conditions = condition("other", "the fencer is weak: no trace");
-    assert_eq!(world.step(), Some(Step::PauseUntilArmed));
+    assert_eq!(world.step(), Some(Step::Pause(UNTIL_ARMED)));
     world.nodes.role.paused =
         Some(v1::RolePause { reason: UNTIL_ARMED.to_owned(), ..Default::default() });
     assert!(world.step().is_none() && world.stalls("WeakInstances", "db-3 is weak: no trace"));
@@ -375,12 +380,12 @@ fn a_new_password_replaces_only_the_applications_line() {
 #[test]
 fn a_trial_counts_only_for_its_own_build() {
     let mut build = World::new(json!({})).record.target;
-    let set = trial::stateful_set(Owner(&json!({})), &build, 15);
+    let set = trial::stateful_set(Owner(&json!({})), &build, &[15]);
     let judge = |build: &_, code| {
         let mut pod = set["spec"]["template"].clone();
         let state = json!({ "terminated": { "exitCode": code, "message": "lacks PostgreSQL 15" } });
         pod["status"]["initContainerStatuses"] = json!([{ "name": "check", "state": state }]);
-        trial::judge(&set, Some(&pod), build, jiff::Timestamp::UNIX_EPOCH)
+        trial::judge(&set, Some(&pod), (build, &[15]), jiff::Timestamp::UNIX_EPOCH)
     };
     assert_eq!(judge(&build.clone(), 0), None);
     assert!(

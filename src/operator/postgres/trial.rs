@@ -17,20 +17,25 @@ use crate::workload;
 /// The time for pulling both images.
 const PATIENCE_S: i64 = 300;
 
-/// The arguments are Regent's program, the major version and the backup program.
+/// The arguments are Regent's program, the major versions and the backup program.
 const SCRIPT: &str = r#"
 "$1" --version >/dev/null || exit
 [ -z "$3" ] || [ -x "$3" ] || { echo "spec.backup.program: the image has no $3"; exit 1; }
-for program in postgres /usr/lib/postgresql/*/bin/postgres /usr/pgsql-*/bin/postgres; do
-  case `"$program" --version 2>/dev/null` in *"(PostgreSQL) $2"[!0-9]*) exit 0 ;; esac
+for major in $2; do
+  for program in postgres /usr/lib/postgresql/*/bin/postgres /usr/pgsql-*/bin/postgres \
+    /opt/postgresql/*/bin/postgres; do
+    case `"$program" --version 2>/dev/null` in *"(PostgreSQL) $major"[!0-9]*) continue 2 ;; esac
+  done
+  echo "spec.image: the image lacks PostgreSQL $major, the major version of the data or of kept data." \
+    "An upgrade needs spec.upgrade, and both versions until its step discard"
+  exit 1
 done
-echo "spec.image: the image lacks PostgreSQL $2, the major version of the data"
-exit 1
 "#;
 
-pub fn stateful_set(owner: Owner<'_>, build: &Build, major: u32) -> Value {
+pub fn stateful_set(owner: Owner<'_>, build: &Build, majors: &[u32]) -> Value {
+    let versions: String = majors.iter().map(|it| format!("{it} ")).collect();
     let program = build.pod.backup_program.iter().flatten().next().map_or("", String::as_str);
-    let command = ["sh", "-c", SCRIPT, "check", REGENT, &major.to_string(), program];
+    let command = ["sh", "-c", SCRIPT, "check", REGENT, &versions, program];
     let mounts = [("regent", "/regent")];
     let install = ["regent", "internal", "install", "/regent", "--stay"];
     let inits = [
@@ -40,7 +45,7 @@ pub fn stateful_set(owner: Owner<'_>, build: &Build, major: u32) -> Value {
     let idle = pod::container("idle", &build.regent_image, &install, &mounts);
     let volumes = json!([{ "name": "regent", "emptyDir": {} }]);
     let mut template = pod::template(owner.labels("trial"), &inits, &[idle], volumes);
-    template["metadata"]["annotations"][INPUTS] = digest(&json!(build)).into();
+    template["metadata"]["annotations"][INPUTS] = digest(&json!([build, majors])).into();
     template["spec"]["terminationGracePeriodSeconds"] = 1.into();
     build.pod.template.merge_into(&mut template);
     // Each worker may have an instance already.
@@ -50,18 +55,18 @@ pub fn stateful_set(owner: Owner<'_>, build: &Build, major: u32) -> Value {
 }
 
 /// Whether a pod or its template tries this build.
-pub fn is_of(pod: &Value, build: &Build) -> bool {
-    annotation(pod, INPUTS) == digest(&json!(build))
+pub fn is_of(pod: &Value, build: &Build, majors: &[u32]) -> bool {
+    annotation(pod, INPUTS) == digest(&json!([build, majors]))
 }
 
 /// `None`: the build has passed.
 pub fn judge(
     set: &Value,
     pod: Option<&Value>,
-    build: &Build,
+    (build, majors): (&Build, &[u32]),
     now: jiff::Timestamp,
 ) -> Option<Next> {
-    let pod = pod.filter(|it| is_of(it, build));
+    let pod = pod.filter(|it| is_of(it, build, majors));
     let check = pod.and_then(|it| container(it, "check"));
     if check.is_some_and(|it| it["state"]["terminated"]["exitCode"] == 0) {
         return None;
