@@ -15,6 +15,13 @@ data:
       conditions.Protected = { status = "True" }
     end
 
+    -- A service that follows or is stopped takes no writes by design.
+    local ready = conditions.Ready or {}
+    if ready.reason == "Following" or ready.reason == "Stopped" then
+      conditions.Ready = { status = "True", message = ready.message }
+      conditions.Protected, conditions.BackedUp = nil, nil
+    end
+
     -- The first row that matches decides: condition, its status, health.
     local rows = {
       { "Stalled", "True", "Degraded" },
@@ -33,6 +40,9 @@ data:
       if condition and condition.status == row[2] and not (obj.spec.paused and health == "Progressing") then
         if obj.spec.paused and health == "Healthy" then
           return { status = "Suspended", message = "spec.paused is set" }
+        end
+        if obj.spec.stopped and health == "Healthy" then
+          return { status = "Suspended", message = "spec.stopped is set" }
         end
         if condition.reason == "NoBackup" then
           health = "Progressing"

@@ -40,6 +40,7 @@ pub const CONFIG_MAP: Kind = Kind::new("v1", "ConfigMap", "configmaps");
 pub const CLAIM: Kind = Kind::new("v1", "PersistentVolumeClaim", "persistentvolumeclaims");
 /// A Node of Kubernetes. In Regent, a node is a member of the Raft cluster.
 pub const WORKER: Kind = Kind::new("v1", "Node", "nodes");
+pub const NAMESPACE: Kind = Kind::new("v1", "Namespace", "namespaces");
 pub const ENDPOINTS: Kind = Kind::new("v1", "Endpoints", "endpoints");
 const EVENT: Kind = Kind::new("v1", "Event", "events");
 pub const STATEFUL_SET: Kind = Kind::new("apps/v1", "StatefulSet", "statefulsets");
@@ -109,7 +110,7 @@ impl Kube {
     }
 
     fn scope(&self, kind: Kind) -> Option<&str> {
-        Some(self.namespace()).filter(|it| kind != WORKER && !it.is_empty())
+        Some(self.namespace()).filter(|it| ![WORKER, NAMESPACE].contains(&kind) && !it.is_empty())
     }
 
     fn key(&self, kind: Kind) -> cache::Key {

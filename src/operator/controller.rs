@@ -2,19 +2,22 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
 
 use futures::future::{BoxFuture, join_all};
 use futures::{FutureExt, StreamExt};
 use kube::api::DynamicObject;
 use kube::runtime::controller::{self, Action, Controller};
 use kube::runtime::watcher;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::api::{self, Kind, Kube};
+use crate::defaults::Defaults;
 use crate::election::Election;
 use crate::error::{Error, Result};
 use crate::guards::{self, Guards};
+use crate::metrics::Metrics;
 use crate::{coordinator, health, object, postgres};
 
 const RETRY: Duration = Duration::from_secs(2);
@@ -46,13 +49,15 @@ pub struct Args {
     /// The RoleBinding that gives the operator its rights in each watched namespace
     #[arg(long)]
     role_binding: Option<String>,
+    #[command(flatten)]
+    defaults: Defaults,
     /// The namespace of the Lease [default: that of the pod or of the kubeconfig]
     #[arg(long, env = "POD_NAMESPACE")]
     lease_namespace: Option<String>,
     /// The name of this process in the Lease [default: a random one]
     #[arg(long, env = "POD_NAME")]
     identity: Option<String>,
-    /// The address of /healthz and /readyz
+    /// The address of /healthz, /readyz and /metrics
     #[arg(long, default_value = "0.0.0.0:8080")]
     health: SocketAddr,
 }
@@ -64,17 +69,26 @@ pub struct Context {
     pub memories: postgres::Memories,
     pub links: coordinator::Links,
     pub guards: Guards,
+    defaults: Defaults,
+    metrics: Arc<Metrics>,
 }
 
 pub async fn run(args: Args) -> Result<()> {
-    health::serve(args.health).await?;
+    let metrics = Arc::<Metrics>::default();
+    health::serve(args.health, metrics.clone()).await?;
     let client = kube::Client::try_default().await?;
     let home = args.lease_namespace.unwrap_or_else(|| client.default_namespace().to_owned());
     let kube = Kube::new(client, &home);
     let identity = args.identity.unwrap_or_else(|| format!("{:016x}", rand::random::<u64>()));
     let mut election = Election::new(kube.clone(), identity);
     let guards = Guards::new(args.role_binding);
-    let context = Arc::new(Context { image: args.image, guards, ..Context::default() });
+    let context = Arc::new(Context {
+        image: args.image,
+        guards,
+        defaults: args.defaults,
+        metrics,
+        ..Context::default()
+    });
     let mut namespaces = args.namespaces;
     namespaces.retain(|it| !it.is_empty());
     if namespaces.is_empty() {
@@ -83,7 +97,9 @@ pub async fn run(args: Args) -> Result<()> {
     let lead = async {
         loop {
             tracing::info!(namespace = home, "waiting for the Lease");
+            context.metrics.is_leader.store(false, Relaxed);
             let since = election.acquire().await;
+            context.metrics.is_leader.store(true, Relaxed);
             tracing::info!("holding the Lease; reconciling");
             tokio::select! {
                 () = election.hold(since) => tracing::warn!("cannot renew the Lease; stopping all work"),
@@ -143,16 +159,29 @@ async fn reconcile(
     resource: Arc<DynamicObject>,
     context: Arc<Context>,
 ) -> Result<Action> {
-    let resource = json!(*resource);
+    let (mut resource, began) = (json!(*resource), Instant::now());
     let kube = kube.within(object::text(&resource, "/metadata/namespace"));
-    context.guards.update(&kube).await?;
-    if kind == api::COORDINATOR && guards::is_gone(&resource) {
+    let outcome = one_pass(&kube, kind, &mut resource, &context).await;
+    let is_ok = outcome.as_ref().err().is_none_or(Error::is_conflict);
+    context.metrics.note(&resource, began.elapsed(), is_ok);
+    outcome
+}
+
+async fn one_pass(
+    kube: &Kube,
+    kind: Kind,
+    resource: &mut Value,
+    context: &Context,
+) -> Result<Action> {
+    context.guards.update(kube).await?;
+    if kind == api::COORDINATOR && guards::is_gone(resource) {
         return Ok(Action::await_change());
     }
+    context.defaults.fill_in(kube, resource).await?;
     let pause = if kind == api::POSTGRES {
-        postgres::reconcile(&context, &kube, &resource).boxed().await?
+        postgres::reconcile(context, kube, resource).boxed().await?
     } else {
-        coordinator::reconcile(&context, &kube, &resource).boxed().await?
+        coordinator::reconcile(context, kube, resource).boxed().await?
     };
     Ok(Action::requeue(pause))
 }

@@ -34,6 +34,9 @@ pub struct PodTemplate {
     pub affinity: Option<FreeForm>,
     pub priority_class_name: Option<String>,
     pub service_account_name: Option<String>,
+    /// The id of the user and the group of all containers. An instance keeps the id that owns its data.
+    #[schemars(range(min = 1))]
+    pub run_as_user: Option<i64>,
     pub image_pull_secrets: Option<Vec<FreeForm>>,
     #[schemars(regex(pattern = "^(Always|IfNotPresent|Never)$"))]
     pub image_pull_policy: Option<String>,
@@ -62,6 +65,7 @@ impl PodTemplate {
             tolerations,
             image_pull_secrets,
             image_pull_policy,
+            run_as_user: self.run_as_user,
             ..Self::default()
         }
     }
@@ -84,6 +88,11 @@ impl PodTemplate {
             }
         }
         let spec = &mut template["spec"];
+        for key in ["runAsUser", "runAsGroup", "fsGroup"] {
+            if let Some(id) = self.run_as_user {
+                spec["securityContext"][key] = id.into();
+            }
+        }
         for (key, value) in fields("affinity") {
             spec["affinity"][key] = value.clone();
         }

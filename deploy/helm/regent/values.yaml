@@ -9,8 +9,14 @@ image:
   # sha256:...
   digest: ""
   pullPolicy: IfNotPresent
-# For the operator's pod only. Each resource has podTemplate.imagePullSecrets.
+  # Names of pull secrets for the operator and for all its pods. Each namespace needs them.
+  # A change replaces the pods of nodes and instances, one at a time.
+  pullSecrets: []
+# For the operator's pod only.
 imagePullSecrets: []
+
+# Pods take the user id that OpenShift assigns to their namespace. An existing database keeps its id.
+openshift: false
 
 # The namespaces in which the operator acts and has rights. They must exist. Empty: all namespaces.
 # Two releases must not watch the same namespace, and must not be installed in the same one.

@@ -88,10 +88,28 @@ impl<'a> Owner<'a> {
         }})
     }
 
-    /// `rw` or `ro`. The routers write its endpoints.
+    /// A Service for clients. The routers write the endpoints of `rw` and `ro`.
     pub fn routed_service(self, ending: &str) -> Value {
         let metadata = self.metadata(&self.child(ending), "postgres");
-        json!({ "metadata": metadata, "spec": { "ports": [{ "name": "postgres", "port": PORT }] } })
+        let spec = json!({ "ports": [{ "name": "postgres", "port": PORT }] });
+        self.with_template(ending, json!({ "metadata": metadata, "spec": spec }))
+    }
+
+    /// Adds an entry of `spec.services`. The operator's labels stay.
+    fn with_template(self, ending: &str, mut service: Value) -> Value {
+        for (field, value) in self.0["spec"]["services"][ending].as_object().into_iter().flatten() {
+            let Some(entries) = value.as_object() else {
+                service["spec"][field] = value.clone();
+                continue;
+            };
+            for (key, text) in entries {
+                let place = &mut service["metadata"][field][key];
+                if place.is_null() {
+                    *place = text.clone();
+                }
+            }
+        }
+        service
     }
 
     /// The selectors are disjoint: a pod with two budgets cannot be evicted.

@@ -15,9 +15,10 @@ use super::facts::{Instance, Nodes, describe};
 use super::record::{Build, Member, Record, Retired};
 use super::resource::Spec;
 
-/// The reasons of the operator's own pauses. It ends the first two, and no other pause.
+/// The reasons of the operator's own pauses. It ends the first three, and no other pause.
 pub const UNTIL_ARMED: &str = "lease mode waits until each instance is armed";
 pub const WHILE_DELETED: &str = "the resource Postgres is deleted";
+pub const WHILE_STOPPED: &str = "spec.stopped is set";
 pub const UNTIL_RESUMED: &str = "the volumes are restored, and the nodes are new. The loss is unknown: commits after the copy are missing";
 /// An empty volume leaves its quarantine by itself, when the sync set has changed.
 const QUARANTINE_PATIENCE_S: u64 = 15;
@@ -204,7 +205,7 @@ impl Facts<'_> {
                 let message = format!("{UNTIL_RESUMED}; {fix} {}`", self.nodes.role.service);
                 Some(Next::Stall(super::status::LOSS_UNKNOWN, message))
             }
-            Some(UNTIL_ARMED | WHILE_DELETED) if !must_wait && is_back => {
+            Some(UNTIL_ARMED | WHILE_DELETED | WHILE_STOPPED) if !must_wait && is_back => {
                 Some(Next::Do(Step::Resume))
             }
             _ => None,

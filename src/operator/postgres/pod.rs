@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 
 use super::declaration::LOCAL_ACCESS;
 use super::manifests::{AGENT_PORT, Owner, PORT};
-use super::record::{Member, Record};
+use super::record::{Build, Member, Record};
 use super::resource::Resources;
 use crate::object::{self, INSTANCE_LABEL, ROLE_LABEL};
-use crate::workload;
+use crate::workload::{self, FreeForm};
 
 /// The digest of the pod's inputs.
 pub const INPUTS: &str = "regent.example.org/inputs";
@@ -171,7 +171,22 @@ pub fn stateful_set(owner: Owner<'_>, record: &Record, member: &Member) -> Value
     pod["spec"]["tolerations"] = workload::tolerations();
     pod["spec"]["affinity"] = workload::spread(owner.selector("postgres"));
     build.pod.template.merge_into(&mut pod);
+    add_sidecars(&mut pod, build);
     workload::stateful_set(owner.metadata(name, "postgres"), json!({ INSTANCE_LABEL: name }), pod)
+}
+
+/// They get no variable or mount of `podTemplate`, which may have the keys of the backups.
+pub fn add_sidecars(pod: &mut Value, build: &Build) {
+    let Some(all) = pod["spec"]["containers"].as_array_mut() else { return };
+    for FreeForm(given) in build.pod.sidecars.iter().flatten() {
+        let mut one = json!({
+            "image": build.pod.image,
+            "securityContext": workload::container_security(),
+            "terminationMessagePolicy": "FallbackToLogsOnError",
+        });
+        given.as_object().into_iter().flatten().for_each(|(key, it)| one[key] = it.clone());
+        all.push(one);
+    }
 }
 
 /// The parts of an agent's file that are not in the record.
@@ -220,10 +235,11 @@ pub fn config_map(owner: Owner<'_>, member: &Member, around: &Surroundings<'_>) 
         json!({ "apiVersion": "v1", "kind": it["kind"], "name": member.name, "uid": object::uid(it) })
     });
     metadata["ownerReferences"] = claim.collect();
+    let uid = member.build.pod.template.run_as_user.unwrap_or(UID.into());
     json!({ "metadata": metadata, "data": {
         "agent.toml": toml::to_string(&file).expect("TOML has each of these types"),
         // `initdb` needs a name for its user, and images differ in the id of `postgres`.
-        "passwd": format!("root:x:0:0::/root:/bin/sh\npostgres:x:{UID}:{UID}::/tmp:/bin/sh\n"),
+        "passwd": format!("root:x:0:0::/root:/bin/sh\npostgres:x:{uid}:{uid}::/tmp:/bin/sh\n"),
     }})
 }
 

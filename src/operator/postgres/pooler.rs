@@ -9,7 +9,7 @@ use super::manifests::{Owner, PORT};
 use super::pod::{self, INPUTS, SECRET_MODE};
 use super::record::Record;
 use super::resource::Pooler;
-use crate::object::{annotation, digest, secret_data, without_nulls};
+use crate::object::{COMPONENT, ZONE_LABEL, annotation, digest, secret_data, without_nulls};
 
 /// The annotation of a pod with the version of the pooler's Secret.
 pub const MOUNTED: &str = "regent.example.org/users";
@@ -46,9 +46,18 @@ pub fn secret(owner: Owner<'_>, service: &ServiceName, record: &Record, password
 }
 
 pub fn service(owner: Owner<'_>) -> Value {
+    let mut service = owner.routed_service("pooler");
+    service["metadata"]["labels"][COMPONENT] = "pooler".into();
+    service["spec"]["selector"] = owner.selector("pooler");
+    service
+}
+
+/// A drain takes one pod at a time.
+pub fn budget(owner: Owner<'_>) -> Value {
     json!({ "metadata": owner.metadata(&owner.child("pooler"), "pooler"), "spec": {
-        "selector": owner.selector("pooler"),
-        "ports": [{ "name": "postgres", "port": PORT }],
+        "maxUnavailable": 1,
+        "unhealthyPodEvictionPolicy": "AlwaysAllow",
+        "selector": { "matchLabels": owner.selector("pooler") },
     }})
 }
 
@@ -96,23 +105,34 @@ pub fn deployment(
     let image = pooler.image.as_ref().unwrap_or(&build.regent_image);
     let mut bouncer = pod::container("pgbouncer", image, &["sh", "-c", SCRIPT], &mounts);
     bouncer["readinessProbe"] = json!({ "tcpSocket": { "port": PORT }, "periodSeconds": 5 });
+    if let Some(resources) = &pooler.resources {
+        bouncer["resources"] = json!(resources);
+    }
     let volumes = json!([
         { "name": "run", "emptyDir": { "medium": "Memory" } },
         { "name": "config", "secret": { "secretName": name, "defaultMode": SECRET_MODE } },
         { "name": "tls", "secret": { "secretName": format!("{name}-tls"), "defaultMode": SECRET_MODE } },
     ]);
     let mut template = pod::template(owner.labels("pooler"), &[sync], &[bouncer], volumes);
+    let selector = json!({ "matchLabels": owner.selector("pooler") });
+    let apart = ["kubernetes.io/hostname", ZONE_LABEL].map(|key| {
+        json!({ "weight": 100, "podAffinityTerm": { "labelSelector": selector, "topologyKey": key } })
+    });
+    // More poolers than workers are allowed.
+    template["spec"]["affinity"]["podAntiAffinity"] =
+        json!({ "preferredDuringSchedulingIgnoredDuringExecution": apart });
     let placement = build.pod.template.placement();
     placement.merge_into(&mut template);
     let mut inputs = vec![json!(image), json!(build.regent_image), json!(placement)];
     inputs.extend(build.pod.awaits_source.then(|| json!(record.bootstrap)));
+    inputs.extend(pooler.resources.as_ref().map(|it| json!(it)));
     let inputs = digest(&without_nulls(inputs.into()));
     template["metadata"]["annotations"][INPUTS] = json!(inputs);
     let kept =
         present.map(|it| &it["spec"]["template"]).filter(|it| annotation(it, INPUTS) == inputs);
     json!({ "metadata": owner.metadata(&name, "pooler"), "spec": {
         "replicas": pooler.instances,
-        "selector": { "matchLabels": owner.selector("pooler") },
+        "selector": selector,
         "template": kept.unwrap_or(&template),
     }})
 }

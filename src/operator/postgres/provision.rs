@@ -1,6 +1,6 @@
 //! Makes the objects that the record describes. Only the pod of a retired instance is stopped here.
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::deletion::set_finalizer;
 use super::facts::{Nodes, named, trouble};
@@ -11,7 +11,7 @@ use super::record::Member;
 use super::status::Report;
 use super::{declaration, pod, pooler, probe};
 use crate::api::{self, Kind};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::object::{self, COMPONENT, INSTANCE_LABEL, ROLE_LABEL, is_deleted, label};
 use crate::volume::{self, Resize};
 use crate::workload::{self, Storage};
@@ -21,12 +21,14 @@ impl Pass<'_> {
     /// Certificates and the application's Secret. They are renewed during a pause, and without the nodes.
     pub async fn credentials(&self) -> Result<()> {
         let routed = ["rw", "ro"].map(|it| self.owner.host_names(&self.owner.child(it))).concat();
+        let more = self.spec.certificate_names.as_deref().unwrap_or_default();
         let (mut ips, mut bundle) = (Vec::new(), None);
         for Member { name, retired, .. } in &self.record.members {
             let Some(ip) = self.objects.cluster_ip(name).filter(|_| retired.is_none()) else {
                 continue;
             };
-            let names = [&[ip.to_owned()][..], &self.owner.host_names(name), &routed].concat();
+            let names =
+                [&[ip.to_owned()][..], &self.owner.host_names(name), &routed, more].concat();
             bundle = self
                 .certify(name, format!("agent/{}/{name}", self.service), names)
                 .await?
@@ -35,8 +37,8 @@ impl Pass<'_> {
         }
         if self.spec.pooler.is_some() {
             let name = self.owner.child("pooler");
-            self.certify(&name, format!("router/{name}"), self.owner.host_names(&name).into())
-                .await?;
+            let names = [&self.owner.host_names(&name), more].concat();
+            self.certify(&name, format!("router/{name}"), names).await?;
         }
         if self.spec.drills.as_ref().is_some_and(|all| !all.is_empty()) {
             let name = self.owner.child(probe::PROBE);
@@ -80,7 +82,10 @@ impl Pass<'_> {
     }
 
     pub async fn provision(&self, nodes: &Nodes, report: &mut Report) {
-        report.note(self.services_and_budgets(nodes).await);
+        for ending in ["rw", "ro"] {
+            report.note(self.apply_service(ending, self.owner.routed_service(ending)).await);
+        }
+        report.note(self.slices_and_budgets(nodes).await);
         for member in &self.record.members {
             let outcome = if must_run(member, nodes) {
                 self.instance(member, nodes, &mut report.open).await
@@ -108,10 +113,17 @@ impl Pass<'_> {
         Ok(())
     }
 
-    async fn services_and_budgets(&self, nodes: &Nodes) -> Result<()> {
-        for ending in ["rw", "ro"] {
-            self.kube.apply(api::SERVICE, self.owner.routed_service(ending)).await?;
-        }
+    async fn apply_service(&self, ending: &str, service: Value) -> Result<()> {
+        let refused = |error: Error| match error.code() {
+            Some(422) => Error::other(format!(
+                "spec.services.{ending}: {error}; correct it, or delete the Service if its field cannot change"
+            )),
+            _ => error,
+        };
+        self.kube.apply(api::SERVICE, service).await.map(drop).map_err(refused)
+    }
+
+    async fn slices_and_budgets(&self, nodes: &Nodes) -> Result<()> {
         router::publish(self.kube, &self.link, self.owner.0).await?;
         for budget in self.owner.budgets(kept_standbys(nodes)) {
             if self.record.members.len() > 1 {
@@ -211,7 +223,8 @@ impl Pass<'_> {
             if present.is_some() {
                 certificates::remove(self.kube, &self.link.coordinator, &format!("{name}-tls"))
                     .await?;
-                self.remove(&[api::SERVICE, api::SECRET, api::DEPLOYMENT], &name).await?;
+                self.remove(&[api::SERVICE, api::BUDGET, api::SECRET, api::DEPLOYMENT], &name)
+                    .await?;
             }
             return Ok(None);
         };
@@ -221,10 +234,11 @@ impl Pass<'_> {
         for pod in pods.clone() {
             self.kube.hasten(pod, pooler::MOUNTED, &secret).await;
         }
-        self.kube.apply(api::SERVICE, pooler::service(owner)).await?;
+        self.kube.apply(api::BUDGET, pooler::budget(owner)).await?;
         let deployment =
             pooler::deployment(owner, &self.record, wanted, &self.link.endpoints, present);
         let applied = self.kube.apply(api::DEPLOYMENT, deployment).await?;
+        self.apply_service("pooler", pooler::service(owner)).await?;
         let status = &applied["status"];
         let is_done = status["observedGeneration"] == applied["metadata"]["generation"]
             && ["replicas", "updatedReplicas", "readyReplicas"]

@@ -146,6 +146,14 @@ async fn work(
     if spec.paused {
         return Ok(());
     }
+    if spec.stopped {
+        return deletion::stop(context, &pass).await.map(|next| report.open.extend(next));
+    }
+    let given = spec.pod_template.as_ref().and_then(|it| it.run_as_user);
+    if pass.record.is_started && given != pass.record.target.pod.template.run_as_user {
+        let why = "spec.podTemplate.runAsUser: the data belongs to the former id; create another Postgres, whose spec.source names this one";
+        report.open.push(Next::Unapplied(why.to_owned()));
+    }
     let mut wanted = wanted.ok();
     if let Some((declared, _)) = wanted.as_mut().filter(|_| pass.record.is_started) {
         declared.policy.follow = None;
@@ -181,7 +189,9 @@ impl Pass<'_> {
         report.nodes = Some(nodes.clone());
         report.note(self.role_labels(nodes).await);
         report.sight = self.look(nodes, report, &mut memory.look).await?;
-        for it in memory.new_problems(nodes, Instant::now()) {
+        for it in
+            memory.new_problems(nodes, Instant::now()).into_iter().filter(|_| !self.spec.stopped)
+        {
             let (reason, message) = (facts::reason(it), facts::describe(it));
             report.note(self.kube.event(self.owner.0, true, &reason, &message).await);
         }

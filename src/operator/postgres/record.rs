@@ -77,6 +77,7 @@ pub struct Inputs {
     pub agent_resources: Option<Resources>,
     pub template: PodTemplate,
     pub backup_program: Option<Vec<String>>,
+    pub sidecars: Option<Vec<FreeForm>>,
     /// The pod makes no empty database.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub awaits_source: bool,
@@ -95,6 +96,10 @@ impl Build {
     /// The build of a resource. An image that the resource does not name stays as in `self`.
     pub fn changed_by(&self, spec: &Spec, is_started: bool) -> Self {
         let mut template = spec.pod_template.clone().unwrap_or_default();
+        // PostgreSQL refuses the files of another user.
+        if is_started {
+            template.run_as_user = self.pod.template.run_as_user;
+        }
         if spec.configures_pgbackrest() {
             let file = format!("{}/{}", super::mounted::DIRECTORY, super::backup::CONFIG);
             let variable = json!({ "name": "PGBACKREST_CONFIG", "value": file });
@@ -110,6 +115,7 @@ impl Build {
                 agent_resources: spec.agent_resources.clone(),
                 template,
                 backup_program: spec.backup.as_ref().map(|it| it.program.clone()),
+                sidecars: spec.sidecars.clone(),
                 awaits_source: if is_started {
                     self.pod.awaits_source
                 } else {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::condition::Condition;
-use crate::workload::{PodTemplate, Storage};
+use crate::workload::{FreeForm, PodTemplate, Storage};
 
 #[derive(CustomResource, Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[kube(
@@ -19,6 +19,7 @@ use crate::workload::{PodTemplate, Storage};
     shortname = "pg",
     namespaced,
     status = "Status",
+    scale(spec_replicas_path = ".spec.instances", status_replicas_path = ".status.replicas"),
     doc = "A PostgreSQL service: one primary and its standbys.",
     validation = Rule::new("self.metadata.name.matches('^[a-z]([-a-z0-9]{0,38}[a-z0-9])?$')")
         .message("metadata.name: use at most 40 letters, digits and hyphens, a letter first"),
@@ -87,6 +88,16 @@ pub struct Spec {
     pub pooler: Option<Pooler>,
     /// Drills that run by themselves. The pod NAME-probe runs and measures them.
     pub drills: Option<Vec<super::drills::Drill>>,
+    /// Further containers of each instance's pod, in the form that they have in a Pod.
+    pub sidecars: Option<Vec<FreeForm>>,
+    /// Additions to the Services.
+    pub services: Option<Services>,
+    /// Further DNS names and IP addresses in the certificates of instances and pooler.
+    #[schemars(length(max = 64), inner(regex(pattern = r"^(\*\.)?[-.:a-z0-9]{1,253}$")))]
+    pub certificate_names: Option<Vec<String>>,
+    /// Stops all pods in order. Volumes, Secrets and Services stay.
+    #[serde(default)]
+    pub stopped: bool,
     /// The operator changes no pod, volume or declaration. Failovers and certificate renewals go on.
     #[serde(default)]
     pub paused: bool,
@@ -209,6 +220,31 @@ pub struct Pooler {
     pub instances: i32,
     /// An image with PgBouncer. The default is regentImage.
     pub image: Option<String>,
+    /// Requests and limits of the container pgbouncer.
+    pub resources: Option<Resources>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct Services {
+    pub rw: Option<ServiceTemplate>,
+    pub ro: Option<ServiceTemplate>,
+    pub pooler: Option<ServiceTemplate>,
+}
+
+/// The fields have the forms that they have in a Service.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct ServiceTemplate {
+    labels: Option<BTreeMap<String, String>>,
+    annotations: Option<BTreeMap<String, String>>,
+    #[serde(rename = "type")]
+    #[schemars(regex(pattern = "^(ClusterIP|NodePort|LoadBalancer)$"))]
+    kind: Option<String>,
+    /// Kubernetes lets it not change: delete the Service, and the operator creates it again.
+    load_balancer_class: Option<String>,
+    load_balancer_source_ranges: Option<Vec<String>>,
+    #[schemars(regex(pattern = "^(Cluster|Local)$"))]
+    external_traffic_policy: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
@@ -222,6 +258,8 @@ pub struct Status {
     pub writes: String,
     /// The instances that serve, of those that are wanted.
     pub ready: Option<String>,
+    /// The instances that have a pod, for kubectl scale.
+    pub replicas: Option<i32>,
     /// The image of new pods.
     pub image: Option<String>,
     pub regent_image: Option<String>,

@@ -53,6 +53,9 @@ impl Report {
                 .map(|it| format!("{}.{}", it.incarnation, it.revision)),
             writes: nodes.and_then(|it| filled(&it.health.writes)).unwrap_or("unknown".to_owned()),
             ready: nodes.map(|_| format!("{serving_count}/{}", spec.instances)),
+            replicas: nodes.and_then(|_| {
+                self.instances.iter().filter(|it| it.pod.is_some()).count().try_into().ok()
+            }),
             image: self.record.as_ref().map(|it| it.target.pod.image.clone()),
             regent_image: self.record.as_ref().map(|it| it.target.regent_image.clone()),
             instances: self.instances.iter().map(instance).collect(),
@@ -98,6 +101,9 @@ impl Report {
                 .map(|kind| Condition::new(kind, None, "NoAnswer", silence)),
         });
         all.extend(spec.backup.as_ref().map(|_| self.backed_up()));
+        if spec.stopped && self.instances.iter().all(|it| !it.serves()) {
+            all = vec![Condition::new("Ready", false, "Stopped", "spec.stopped is set")];
+        }
         all.extend(self.open.iter().find_map(|it| match it {
             Next::Unapplied(why) => Some(Condition::new("Unapplied", true, "ValueKept", why)),
             _ => None,

@@ -18,8 +18,15 @@ spec:
       serviceAccountName: {{ include "regent.name" . }}
       # A Service named regent would set REGENT_* variables.
       enableServiceLinks: false
-      securityContext: {{- toYaml .Values.podSecurityContext | nindent 8 }}
-      {{- range $key := list "imagePullSecrets" "nodeSelector" "tolerations" "affinity" "priorityClassName" }}
+      {{- $security := .Values.podSecurityContext }}
+      {{- if .Values.openshift }}{{ $security = omit $security "runAsUser" "runAsGroup" }}{{ end }}
+      securityContext: {{- toYaml $security | nindent 8 }}
+      {{- $pull := .Values.imagePullSecrets }}
+      {{- range .Values.image.pullSecrets }}{{ $pull = append $pull (dict "name" .) }}{{ end }}
+      {{- with $pull }}
+      imagePullSecrets: {{ toJson . }}
+      {{- end }}
+      {{- range $key := list "nodeSelector" "tolerations" "affinity" "priorityClassName" }}
       {{- with get $.Values $key }}
       {{- dict $key . | toYaml | nindent 6 }}
       {{- end }}
@@ -45,6 +52,12 @@ spec:
             {{- end }}
             {{- if .Values.watchNamespaces }}
             - {{ print "--role-binding=" (include "regent.bindingName" .) | quote }}
+            {{- end }}
+            {{- range .Values.image.pullSecrets }}
+            - {{ print "--image-pull-secret=" . | quote }}
+            {{- end }}
+            {{- if .Values.openshift }}
+            - --openshift
             {{- end }}
           env:
             - name: POD_NAME

@@ -42,6 +42,20 @@ spec:
           targetLabel: instance
           sourceLabels: [__meta_kubernetes_pod_name]
 {{- end }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: {{ .Release.Name }}-operator
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- toYaml $labels | nindent 4 }}
+spec:
+  selector:
+    matchLabels: {{- include "regent.selector" . | nindent 6 }}
+  podMetricsEndpoints:
+    - port: health
+      relabelings:
+        - { action: replace, targetLabel: job, replacement: regent-operator }
 {{- end }}
 
 {{- if .Values.monitoring.rules.enabled }}

@@ -40,6 +40,12 @@
 - apiGroups: [""]
   resources: [serviceaccounts]
   verbs: [get, list, create, patch]
+{{- if .Values.openshift }}
+# Its range of user ids.
+- apiGroups: [""]
+  resources: [namespaces]
+  verbs: [get]
+{{- end }}
 - apiGroups: [cert-manager.io]
   resources: [certificates]
   verbs: [get, list, create, patch, delete]

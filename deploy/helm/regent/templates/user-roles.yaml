@@ -11,7 +11,7 @@ metadata:
     rbac.authorization.k8s.io/aggregate-to-{{ $role }}: "true"
 rules:
   - apiGroups: [regent.example.org]
-    resources: [coordinators, postgreses]
+    resources: [coordinators, postgreses, postgreses/scale]
     verbs: {{ toJson $verbs }}
 {{- end }}
 {{- end }}

@@ -1,0 +1,23 @@
+# Admits only the flows that Regent needs into the pods of one namespace. It limits no outgoing flow.
+# Adapt the selectors of the operator, your applications and your Prometheus.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: regent
+spec:
+  podSelector: &regent
+    matchLabels: { app.kubernetes.io/managed-by: regent-operator }
+  policyTypes: [Ingress]
+  ingress:
+    # To the nodes; replication, poolers and drills; the copy of a restore or an upgrade.
+    - from: [{ podSelector: *regent }]
+      ports: [{ port: 7400 }, { port: 5432 }, { port: 5532 }]
+    # The operator asks the nodes, reads metrics, and tries the application's login.
+    - from: [{ namespaceSelector: { matchLabels: { kubernetes.io/metadata.name: regent-system } } }]
+      ports: [{ port: 7400 }, { port: 7402 }, { port: 8008 }, { port: 5432 }]
+    # Your applications.
+    - from: [{ podSelector: { matchLabels: { uses-database: "true" } } }]
+      ports: [{ port: 5432 }]
+    # Your Prometheus. 9187 is the port of postgres_exporter.
+    - from: [{ namespaceSelector: { matchLabels: { kubernetes.io/metadata.name: monitoring } } }]
+      ports: [{ port: 7402 }, { port: 8008 }, { port: 9187 }]

@@ -1,0 +1,41 @@
+//! The chart's values for each resource. They enter `podTemplate`, so pods follow them as they follow that field.
+
+use serde_json::{Value, json};
+
+use crate::api::{Kube, NAMESPACE};
+use crate::error::{Error, Result};
+use crate::object::{annotation, items};
+
+/// OpenShift's range of user ids for a namespace, such as `1000680000/10000`.
+const UID_RANGE: &str = "openshift.io/sa.scc.uid-range";
+
+#[derive(clap::Args, Default)]
+pub struct Defaults {
+    /// A pull secret of each pod. Each namespace needs a Secret of this name
+    #[arg(long = "image-pull-secret")]
+    pull_secrets: Vec<String>,
+    /// Run pods with the first user id that OpenShift assigns to their namespace
+    #[arg(long)]
+    openshift: bool,
+}
+
+impl Defaults {
+    pub async fn fill_in(&self, kube: &Kube, resource: &mut Value) -> Result<()> {
+        for name in &self.pull_secrets {
+            let (list, entry) =
+                (&mut resource["spec"]["podTemplate"]["imagePullSecrets"], json!({ "name": name }));
+            if !items(list, "").contains(&entry) {
+                *list = [items(list, ""), &[entry]].concat().into();
+            }
+        }
+        if self.openshift && resource["spec"]["podTemplate"]["runAsUser"].is_null() {
+            let namespace = kube.recent(NAMESPACE, kube.namespace()).await?.unwrap_or_default();
+            let first = annotation(&namespace, UID_RANGE).split(['/', '-']).next();
+            let missing =
+                || Error::other(format!("the namespace lacks the annotation {UID_RANGE}"));
+            let id: i64 = first.and_then(|it| it.parse().ok()).ok_or_else(missing)?;
+            resource["spec"]["podTemplate"]["runAsUser"] = id.into();
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,75 @@
+//! The operator's own metrics. docs/kubernetes.md lists them.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use serde_json::Value;
+
+use crate::object::{items, name, text};
+
+/// A resource that has not been reconciled for this long is gone.
+const FORGET_AFTER: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+pub struct Metrics {
+    pub is_leader: AtomicBool,
+    /// The count and the time of reconciliations, by their labels.
+    passes: Mutex<BTreeMap<String, (u64, Duration)>>,
+    /// The conditions that are true and those that are not, by the labels of their resource.
+    conditions: Mutex<BTreeMap<String, (Instant, Value)>>,
+}
+
+impl Metrics {
+    pub fn note(&self, resource: &Value, took: Duration, is_ok: bool) {
+        let (kind, result) = (text(resource, "/kind"), if is_ok { "ok" } else { "error" });
+        let mut passes = self.passes.lock();
+        let (count, time) =
+            passes.entry(format!(r#"kind="{kind}",result="{result}""#)).or_default();
+        (*count, *time) = (*count + 1, *time + took);
+        let (namespace, name) = (text(resource, "/metadata/namespace"), name(resource));
+        let labels = format!(r#"kind="{kind}",resource_namespace="{namespace}",name="{name}""#);
+        let mut all = self.conditions.lock();
+        all.retain(|_, it| it.0.elapsed() < FORGET_AFTER);
+        all.insert(labels, (Instant::now(), resource["status"]["conditions"].clone()));
+    }
+
+    pub fn page(&self) -> String {
+        let mut page = String::new();
+        let mut family = |name: &str, kind: &str, help: &str, samples: Vec<(String, f64)>| {
+            let _ = writeln!(
+                page,
+                "# HELP regent_operator_{name} {help}\n# TYPE regent_operator_{name} {kind}"
+            );
+            for (labels, value) in samples {
+                let _ = writeln!(page, "regent_operator_{name}{{{labels}}} {value}");
+            }
+        };
+        let leads = vec![(String::new(), u8::from(self.is_leader.load(Relaxed)).into())];
+        family("leader_flag", "gauge", "1 while this process holds the Lease", leads);
+        let passes = self.passes.lock().clone();
+        let counts = passes.iter().map(|(labels, it)| (labels.clone(), it.0 as f64)).collect();
+        family("reconciliations_total", "counter", "Reconciliations that have ended", counts);
+        let times =
+            passes.iter().map(|(labels, it)| (labels.clone(), it.1.as_secs_f64())).collect();
+        family(
+            "reconciliation_seconds_total",
+            "counter",
+            "The time of those reconciliations",
+            times,
+        );
+        let mut flags = Vec::new();
+        for (labels, (_, all)) in
+            self.conditions.lock().iter().filter(|it| it.1.0.elapsed() < FORGET_AFTER)
+        {
+            for it in items(all, "") {
+                let labels = format!(r#"{labels},condition="{}""#, text(it, "/type"));
+                flags.push((labels, u8::from(it["status"] == "True").into()));
+            }
+        }
+        family("condition_flag", "gauge", "1 while this condition of a resource is true", flags);
+        page
+    }
+}
