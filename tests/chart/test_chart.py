@@ -62,6 +62,13 @@ class Chart(unittest.TestCase):
         self.assertIn(f"--image=localhost:5000/regent:1@{digest}", pod["containers"][0]["args"])
         self.assertIn("--namespace=shop", pod["containers"][0]["args"])
 
+    def test_one_pull_secret_reaches_the_operator_and_its_pods_and_openshift_chooses_the_id(self) -> None:
+        objects = render(image={"repository": "localhost/regent", "pullSecrets": ["registry"]}, openshift=True)
+        pod = of_kind(objects, "Deployment")[0]["spec"]["template"]["spec"]
+        self.assertEqual(pod["imagePullSecrets"], [{"name": "registry"}])
+        self.assertLessEqual({"--image-pull-secret=registry", "--openshift"}, set(pod["containers"][0]["args"]))
+        self.assertNotIn("runAsUser", pod["securityContext"])
+
     def test_the_manual_lists_exactly_the_fields_of_each_kind(self) -> None:
         page = (ROOT / "docs/kubernetes.md").read_text()
         for spec in (it["spec"] for it in definitions()):
@@ -82,6 +89,6 @@ class Rights(unittest.TestCase):
     def test_the_operator_has_rights_only_on_the_kinds_that_its_code_names(self) -> None:
         code = "".join(path.read_text() for path in (ROOT / "src/operator").rglob("*.rs"))
         named = set(re.findall(r'Kind::new\(\s*[^,]+,\s*"\w+",\s*"(\w+)"', code))
-        granted = rights(render())
+        granted = rights(render(openshift=True))
         self.assertEqual({re.sub("/(status|finalizers)$", "", resource) for _, resource, _ in granted}, named)
         self.assertEqual({verb for *_, verb in granted} & {"*", "bind", "escalate", "impersonate"}, set())

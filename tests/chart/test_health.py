@@ -69,6 +69,8 @@ class Health(unittest.TestCase):
             ("Unknown: Ready", sample(Ready="Unknown", Protected="Unknown")),
             ("Unknown: Protected", sample(Protected="Unknown")),
             ("Suspended: spec.paused is set", sample(paused, Reconciling="True")),
+            ("Healthy: Ready", sample(Ready="False/Following", Protected="False", BackedUp="Unknown")),
+            ("Suspended: spec.stopped is set", sample({"stopped": True}, Ready="False/Stopped")),
             ("Degraded: Ready", sample(paused, Reconciling="True", Ready="False")),
         ]:
             with self.subTest(resource):

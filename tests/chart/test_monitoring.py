@@ -50,9 +50,9 @@ class Monitoring(unittest.TestCase):
 
     def test_the_rules_find_the_monitors_targets_and_name_pod_and_coordinator(self) -> None:
         objects = render(monitoring=BOTH)
-        # promtool always waits 30 s for further targets.
+        # promtool always waits 30 s for further targets. No rule reads the third monitor, which is the operator's.
         with ThreadPoolExecutor() as pool:
-            targets = pool.map(self.relabel, of_kind(objects, "PodMonitor"))
+            targets = pool.map(self.relabel, of_kind(objects, "PodMonitor")[:2])
         series = [{"series": f"up{{{it}}}", "values": "0x5"} for it in targets]
         firing = [
             'alertname="RegentNoQuorum"',

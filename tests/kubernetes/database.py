@@ -41,14 +41,14 @@ class Database:
         login = {"user": secret["username"], "password": secret["password"], "dbname": secret["dbname"]}
         return login | {"port": secret["port"], "sslmode": "require", "gssencmode": "disable"}
 
-    def rows(self, query: str, service: str = "") -> list[Any]:
+    def rows(self, query: str, service: str = "", **other: str) -> list[Any]:
         """Asks as the application, by default through `-rw`. It verifies the server by the authority in the Secret."""
         service = service or f"{self.name}-rw"
-        authority = kube.HOME / f".{self.name}.crt"
+        authority = kube.HOME / f".{kube.NAMESPACE[-1]}.{self.name}.crt"
         authority.write_text(kube.secret(f"{self.name}-app")["ca.crt"])
         login = self.login() | {"sslmode": "verify-full", "sslrootcert": str(authority)}
-        place = {"host": f"{service}.default.svc", "hostaddr": kube.address(service)}
-        with closing(psycopg2.connect(**login, **place, connect_timeout=2, tcp_user_timeout=5000)) as link:
+        place = {"host": f"{service}.{kube.NAMESPACE[-1]}.svc", "hostaddr": kube.address(service)}
+        with closing(psycopg2.connect(**login | place | other, connect_timeout=2, tcp_user_timeout=5000)) as link:
             link.autocommit = True
             cursor = link.cursor()
             cursor.execute(query)
@@ -89,6 +89,12 @@ class Database:
         small = {"storage": {"size": "1Gi"}, "resources": {"requests": {"cpu": "100m"}}}
         head = {"apiVersion": f"{GROUP}/v1alpha1", "kind": "Postgres", "metadata": {"name": self.name}}
         kube.call("POST", "postgreses", "?fieldValidation=Strict", head | {"spec": small | spec})
+
+    def remove(self) -> None:
+        """With its data."""
+        kube.shell(f"""kubectl delete postgres {self.name} --ignore-not-found --timeout 120s
+            kubectl exec deploy/regent-cli -- regent services delete {self.name} --yes
+            kubectl delete pvc,secret -l {GROUP}/postgres={self.name} --timeout 120s""")
 
 
 ORDERS = Database("orders")
@@ -134,6 +140,4 @@ def temporary(name: str, **spec: object) -> Iterator[Database]:
     except kube.Failed as error:
         raise kube.Failed(f"{error}\n{kube.events(name)}") from error
     finally:
-        kube.shell(f"""kubectl delete postgres {name} --ignore-not-found --timeout 120s
-            kubectl exec deploy/regent-cli -- regent services delete {name} --yes
-            kubectl delete pvc,secret -l {GROUP}/postgres={name} --timeout 120s""")
+        database.remove()

@@ -10,8 +10,8 @@ import os
 import ssl
 import subprocess
 import time
-from collections.abc import Callable, Iterable
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
 from functools import cache
 from http.client import HTTPSConnection
 from pathlib import Path
@@ -35,6 +35,8 @@ APIS = {
 }
 Object = dict[str, Any]
 T = TypeVar("T")
+# The namespace of each call that names none.
+NAMESPACE = ["default"]
 
 
 class Failed(Exception):
@@ -74,9 +76,26 @@ def cluster(*arguments: str, stdin: str = "", within: float = 300) -> str:
     return done.stdout
 
 
+def prelude() -> str:
+    """Makes kubectl use the present namespace."""
+    return f'kubectl() {{ command kubectl --namespace {NAMESPACE[-1]} "$@"; }}'
+
+
+@contextmanager
+def namespace(name: str) -> Iterator[None]:
+    """Works in a new namespace. After a failure it stays, for the evidence and until the next run."""
+    shell(f"kubectl delete namespace {name} --ignore-not-found && kubectl create namespace {name}")
+    NAMESPACE.append(name)
+    try:
+        yield
+    finally:
+        NAMESPACE.pop()
+    shell(f"kubectl delete namespace {name} --timeout 200s")
+
+
 def shell(line: str, stdin: str = "") -> str:
     """Runs a command line on the client."""
-    return cluster("in", "client", "bash", "-euo", "pipefail", "-c", line, stdin=stdin)
+    return cluster("in", "client", "bash", "-euo", "pipefail", "-c", f"{prelude()}\n{line}", stdin=stdin)
 
 
 def regent(arguments: str) -> str:
@@ -90,8 +109,8 @@ def credentials() -> ssl.SSLContext:
     return context
 
 
-def send(method: str, kind: str, rest: str, body: Object | None = None, namespace: str = "default") -> HTTPSConnection:
-    scope = "" if kind in ("nodes", "persistentvolumes") else f"/namespaces/{namespace}"
+def send(method: str, kind: str, rest: str, body: Object | None = None, namespace: str = "") -> HTTPSConnection:
+    scope = "" if kind in ("nodes", "persistentvolumes") else f"/namespaces/{namespace or NAMESPACE[-1]}"
     media = "application/merge-patch+json" if method == "PATCH" else "application/json"
     link = HTTPSConnection("10.77.0.1", 6443, context=credentials(), timeout=120)
     path = f"/{APIS.get(kind, 'api/v1')}{scope}/{kind}{rest}"
@@ -99,7 +118,7 @@ def send(method: str, kind: str, rest: str, body: Object | None = None, namespac
     return link
 
 
-def call(method: str, kind: str, rest: str, body: Object | None = None, namespace: str = "default") -> str:
+def call(method: str, kind: str, rest: str, body: Object | None = None, namespace: str = "") -> str:
     with closing(send(method, kind, rest, body, namespace)) as link:
         answer = link.getresponse()
         text = answer.read().decode(errors="replace")
@@ -112,12 +131,12 @@ def get(kind: str, name: str) -> Any:
     return json.loads(call("GET", kind, f"/{name}"))
 
 
-def select(kind: str, labels: str = "", namespace: str = "default") -> dict[str, Object]:
+def select(kind: str, labels: str = "", namespace: str = "") -> dict[str, Object]:
     found = json.loads(call("GET", kind, f"?labelSelector={quote(labels)}", namespace=namespace))
     return {item["metadata"]["name"]: item for item in found["items"]}
 
 
-def patch(kind: str, name: str, spec: Object, namespace: str = "default") -> None:
+def patch(kind: str, name: str, spec: Object, namespace: str = "") -> None:
     call("PATCH", kind, f"/{name}?fieldValidation=Strict", {"spec": spec}, namespace)
 
 

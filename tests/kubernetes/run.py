@@ -19,13 +19,14 @@ from report import Result, table
 from scenario import SCENARIOS
 
 # In the order in which they run.
-MODULES = "first_day chart failovers absences volumes changes neighbours fence certificates nodes last_day"
+MODULES = """first_day chart failovers absences volumes changes daily mistakes catalog sources upgrades neighbours fence
+    certificates nodes last_day"""
 for module in MODULES.split():
     importlib.import_module(f"scenarios.{module}")
 
 EVIDENCE = {
-    "resources.yaml": "kubectl get coordinators,postgreses,endpointslices -o yaml",
-    "pods.txt": "kubectl get pods,pvc,pdb,svc -A -o wide; kubectl get events --sort-by .lastTimestamp",
+    "resources.yaml": "kubectl get coordinators,postgreses,endpointslices -A -o yaml",
+    "pods.txt": "kubectl get pods,pvc,pdb,svc -A -o wide; kubectl get events -A --sort-by .lastTimestamp",
     "regent.txt": "timeout 20 kubectl exec deploy/regent-cli -- sh -c "
     "'regent status; regent explain orders; regent operations list'",
 }
