@@ -98,7 +98,10 @@ impl Agent {
                     }
                     return Ok(());
                 }
-                Some(()) = shutdown.recv() => Event::HostStops,
+                Some(()) = shutdown.recv() => {
+                    self.tools.host_stops = true;
+                    Event::HostStops
+                }
                 Some(heard) = heard.recv() => self.heard(heard),
                 Some(news) = news.recv() => self.news(news)?,
                 Some(report) = reports.recv() => self.reported(report)?,

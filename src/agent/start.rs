@@ -317,6 +317,7 @@ async fn assemble(
             declared: Vec::new(),
             sources: Vec::new(),
             is_taken_over: false,
+            host_stops: false,
             discard: false,
             clone_sources: Vec::new(),
             reports,

@@ -76,6 +76,8 @@ pub struct Tools {
     pub sources: Vec<(String, InstanceName)>,
     /// The log has granted the role by a takeover from such a primary.
     pub is_taken_over: bool,
+    /// The host shuts down.
+    pub host_stops: bool,
     /// An operator allowed the removal of the outdated copy before a new one is made.
     pub discard: bool,
     /// The standbys from which a new copy is made, if one of them streams.

@@ -31,6 +31,9 @@ const PATIENCE: Duration = Duration::from_millis(1_200);
 const FREED_WITHIN: Duration = Duration::from_secs(60);
 /// A receiver that is no instance has so long to confirm the last WAL.
 const OTHERS_WITHIN: Duration = Duration::from_millis(200);
+/// The same if the host stops and no switchover is prepared. A service that follows this one needs the
+/// shutdown checkpoint to take over without a loss.
+const OTHERS_AT_LEISURE: Duration = Duration::from_secs(10);
 /// So much WAL is on its way to a sound standby at any time.
 const NEAR_BYTES: u64 = 1 << 20;
 /// Between two signals to a process that must end.
@@ -46,12 +49,16 @@ impl Tools {
     pub(crate) async fn stop_primary(&self, within: Duration) -> Result<bool, GuardError> {
         let postmaster = self.guard.postmaster_pid().await;
         let before = postmaster.map(children::pids).unwrap_or_default();
+        let is_last = self.host_stops && self.input.checkpointed.is_none();
         let helps = async {
             tokio::join!(
                 end_laggards(&self.laggards, &self.guard),
                 end_latecomers(postmaster, &before, &self.guard),
                 end_links(self.site.is_some(), &self.guard),
-                end_other_receivers(&self.guard),
+                end_other_receivers(
+                    if is_last { OTHERS_AT_LEISURE } else { OTHERS_WITHIN },
+                    &self.guard
+                ),
                 self.end_archiver()
             );
             std::future::pending().await
@@ -160,8 +167,8 @@ fn waits_for_archiver(children: &[Child]) -> bool {
 }
 
 /// Ends the streams of receivers that are no instances, if they have not confirmed the last WAL soon.
-async fn end_other_receivers(server: &dyn ServerProcess) {
-    tokio::time::sleep(OTHERS_WITHIN).await;
+async fn end_other_receivers(within: Duration, server: &dyn ServerProcess) {
+    tokio::time::sleep(within).await;
     let mut told = Vec::new();
     loop {
         let children = server.children().await.unwrap_or_default().into_iter();

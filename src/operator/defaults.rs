@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::api::{Kube, NAMESPACE};
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::object::{annotation, items};
 
 /// OpenShift's range of user ids for a namespace, such as `1000680000/10000`.
@@ -31,10 +31,9 @@ impl Defaults {
         if self.openshift && resource["spec"]["podTemplate"]["runAsUser"].is_null() {
             let namespace = kube.recent(NAMESPACE, kube.namespace()).await?.unwrap_or_default();
             let first = annotation(&namespace, UID_RANGE).split(['/', '-']).next();
-            let missing =
-                || Error::other(format!("the namespace lacks the annotation {UID_RANGE}"));
-            let id: i64 = first.and_then(|it| it.parse().ok()).ok_or_else(missing)?;
-            resource["spec"]["podTemplate"]["runAsUser"] = id.into();
+            if let Some(id) = first.and_then(|it| it.parse::<i64>().ok()) {
+                resource["spec"]["podTemplate"]["runAsUser"] = id.into();
+            }
         }
         Ok(())
     }

@@ -79,7 +79,8 @@ class Database:
                 expect("deletionTimestamp" not in pod["metadata"], f"{name} is being deleted")
                 expect(kube.conditions(pod)["Ready"]["status"] == "True", f"{name} is not ready")
         same(self.status()["primary"], self.primary(), "the primary in the status")
-        same(self.one("SELECT count(*) FROM pg_stat_replication"), count - 1, "standbys that stream")
+        own = "SELECT count(*) FROM pg_stat_replication WHERE usename = 'regent_replication'"
+        same(self.one(own), count - 1, "standbys that stream")
         return self.everywhere("SELECT 1") == {1}
 
     def settle(self, within: float = 180) -> None:
@@ -93,7 +94,8 @@ class Database:
     def remove(self) -> None:
         """With its data."""
         kube.shell(f"""kubectl delete postgres {self.name} --ignore-not-found --timeout 120s
-            kubectl exec deploy/regent-cli -- regent services delete {self.name} --yes
+            said=$(kubectl exec deploy/regent-cli -- regent services delete {self.name} --yes 2>&1) ||
+              [[ $said = *"does not exist"* ]] || {{ echo "$said" && false; }}
             kubectl delete pvc,secret -l {GROUP}/postgres={self.name} --timeout 120s""")
 
 

@@ -35,9 +35,10 @@ DIAL_S = 0.1
 ANSWER_S = 0.3
 FOREVER = float("inf")
 KEEPALIVES = {"keepalives_idle": 1, "keepalives_interval": 1, "tcp_user_timeout": 3000}
-# The name of a WAL file begins with the timeline.
+# The name of a WAL file begins with the timeline. A major upgrade begins them again, so the version stands in front.
 INSERT = """INSERT INTO remembered VALUES ('{}')
-    RETURNING host(inet_server_addr()), left(pg_walfile_name(pg_current_wal_lsn()), 8)"""
+    RETURNING host(inet_server_addr()),
+      left(current_setting('server_version_num'), 2) || left(pg_walfile_name(pg_current_wal_lsn()), 8)"""
 
 
 def enter(machine: str) -> None:

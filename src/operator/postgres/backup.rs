@@ -127,7 +127,7 @@ impl Backup {
     pub fn awaited(&self, nodes: &Nodes, now_ms: u64) -> Option<Next> {
         let at = u64::try_from(self.requested_ms()?).ok().filter(|it| *it <= now_ms)?;
         let newest = nodes.health.restorable.as_ref().and_then(|it| it.newest_backup_ms);
-        let why = "the backup of spec.backup.requestedAt has not ended; it needs Regent 0.3.0";
+        let why = "the backup of spec.backup.requestedAt has not ended";
         (nodes.is_established && newest.is_none_or(|it| it <= at))
             .then(|| Next::Wait(why.to_owned()))
     }

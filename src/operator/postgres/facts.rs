@@ -145,6 +145,7 @@ impl Nodes {
 pub fn describe(problem: &Problem) -> String {
     let field = match &*problem.code {
         "disk_full" | "disk_low" => "raise spec.storage.size, or that of spec.walStorage",
+        "fencer_slow" => "here that key is spec.fenceBudgetMs",
         "catalog_differs" => "see spec.roles and spec.databases",
         _ => "",
     };
@@ -167,7 +168,10 @@ pub struct Pod {
     pub regent_image: String,
     /// The sidecar has not yet started with `regent_image`.
     pub is_installing: bool,
+    /// The operator's own containers are ready.
     pub is_ready: bool,
+    /// A container of `spec.sidecars` is not.
+    pub awaits_sidecar: bool,
     pub is_deleted: bool,
     /// Why Kubernetes cannot run it.
     pub trouble: Option<String>,
@@ -260,6 +264,10 @@ impl Instance {
         self.serves() && self.pod.as_ref().is_some_and(|it| it.is_ready && !it.is_installing)
     }
 
+    pub fn awaits_sidecar(&self) -> bool {
+        self.pod.as_ref().is_some_and(|it| it.awaits_sidecar)
+    }
+
     pub fn trouble(&self) -> Option<&str> {
         self.pod.as_ref()?.trouble.as_deref()
     }
@@ -298,11 +306,20 @@ impl Pod {
         let is_new = |it: &Value| {
             it["started"] == true && it["containerID"] != annotation(pod, REPLACED_SIDECAR)
         };
+        // A lost worker leaves the containers' states as they were, and gives another reason.
+        let awaits_containers = items(pod, "/status/conditions")
+            .iter()
+            .any(|it| it["type"] == "Ready" && it["reason"] == "ContainersNotReady");
+        let is_ready = |name| container(pod, name).is_some_and(|it| it["ready"] == true);
+        let awaits_sidecar = awaits_containers
+            && !is_deleted(pod)
+            && ["postgres", "agent"].into_iter().all(is_ready);
         Self {
+            awaits_sidecar,
             inputs: annotation(pod, INPUTS).to_owned(),
             regent_image: annotation(pod, REGENT_IMAGE).to_owned(),
             is_installing: !container(pod, "install").is_some_and(is_new),
-            is_ready: object::is_ready(pod),
+            is_ready: object::is_ready(pod) || awaits_sidecar,
             is_deleted: is_deleted(pod),
             trouble: trouble(pod),
         }

@@ -10,6 +10,7 @@ use super::catalog;
 use super::manifests::with_app_line;
 use super::plan::Next;
 use super::reconcile::Pass;
+use super::record::Record;
 use super::resource::SecretKey;
 use crate::api::SECRET;
 use crate::error::{Error, Result};
@@ -96,7 +97,13 @@ impl Pass<'_> {
     }
 
     pub async fn mount_files(&mut self, open: &mut Vec<Next>) -> Result<()> {
-        let mut files = Files::new();
+        let (mut files, app) = (Files::new(), self.app_password()?);
+        // A changed key asks for that password, also where the operator cannot try a login.
+        let passfile = secret_text(&self.passwords, "pgpass").unwrap_or_default();
+        let line = with_app_line("", &self.record.bootstrap.owner, &app);
+        if !passfile.contains(&line) {
+            self.save(Record { sets_password: true, ..self.record.clone() }).await?;
+        }
         self.logins(&mut files, open).await?;
         self.backup_files(&mut files, open).await?;
         files.retain(|key, wanted| *wanted != secret_text(&self.passwords, key));

@@ -20,6 +20,8 @@ pub const UNTIL_ARMED: &str = "lease mode waits until each instance is armed";
 pub const WHILE_DELETED: &str = "the resource Postgres is deleted";
 pub const WHILE_STOPPED: &str = "spec.stopped is set";
 pub const UNTIL_RESUMED: &str = "the volumes are restored, and the nodes are new. The loss is unknown: commits after the copy are missing";
+/// In the reason of the operator's request for an approval.
+pub const ARE_COPIES: &str = "have come back under new claims";
 /// An empty volume leaves its quarantine by itself, when the sync set has changed.
 const QUARANTINE_PATIENCE_S: u64 = 15;
 /// After this time, an instance that is down or silent is not just restarting.
@@ -107,6 +109,7 @@ pub fn plan(facts: &Facts<'_>) -> Vec<Next> {
         facts.upgrade(),
         facts.spec.and_then(|it| it.backup.as_ref()?.awaited(facts.nodes, facts.now_ms)),
         facts.failing(),
+        facts.instances.iter().find(|it| it.awaits_sidecar()).map(|it| Next::Wait(it.describe())),
         facts.unrest(&[]).map(Next::Wait),
     ];
     concerns.into_iter().flatten().collect()
@@ -282,7 +285,7 @@ impl Facts<'_> {
     fn recovery(&self) -> Option<Next> {
         let is_old = |it: &Instance| it.is(Quarantined) && it.state_age_s >= QUARANTINE_PATIENCE_S;
         let epoch = self.nodes.role.epoch?.revision;
-        let reason = format!("all volumes of epoch {epoch} have come back under new claims");
+        let reason = format!("all volumes of epoch {epoch} {ARE_COPIES}");
         let has_asked = self.nodes.operation.as_ref().is_some_and(|it| it.reason.contains(&reason));
         let are_copies = self.instances.iter().all(|it| is_old(it) && it.has_new_claim);
         (are_copies && !has_asked && self.nodes.role.paused.is_none())
@@ -407,8 +410,12 @@ impl Facts<'_> {
         };
         // The change may be the repair of a stuck instance, unless it has already failed on another one.
         let has_failed = self.instances.iter().any(|it| is_current(it) && it.is(Silent));
+        // A sidecar that fails stops the change that has brought it, and no change that follows.
+        let awaited = self.instances.iter().find(|it| is_current(it) && it.awaits_sidecar());
         Some(if is_new || is_stuck(one) && !has_failed {
             step
+        } else if let Some(it) = awaited {
+            Next::Wait(it.describe())
         } else if !needs_pod {
             self.when_calm(std::slice::from_ref(&one.name), step)
         } else if one.is_primary && self.instances.len() > 1 {
@@ -424,7 +431,11 @@ impl Facts<'_> {
     /// A primary that lowers a setting restarts before its standbys. One standby therefore tries the
     /// settings first: they may keep PostgreSQL from starting.
     fn restart(&self) -> Option<Next> {
-        let is_pending = |it: &Instance| it.condition(ConditionKind::RestartPending).is_some();
+        // A copy keeps the higher value of its source until the takeover.
+        let is_pending = |it: &Instance| {
+            it.condition(ConditionKind::RestartPending).is_some()
+                && !(it.lowers && self.nodes.follows())
+        };
         let first = &self.instances.iter().find(|it| is_pending(it))?.name;
         let settings = format!("the settings of revision {}", self.nodes.revision);
         let (reason, trial) =
@@ -464,9 +475,8 @@ impl Facts<'_> {
                 Some(Next::Stall(reason, format!("{field}{}: {}", it.name, it.condition(kind)?)))
             };
             let is_silent = it.is(Silent) && self.nodes.row(&it.name).is_some();
-            let is_failing = !it.serves()
-                && (is_silent || it.trouble().is_some() || it.pod.is_none())
-                && it.state_age_s >= PATIENCE_S;
+            let is_down = !it.serves() && (is_silent || it.trouble().is_some() || it.pod.is_none());
+            let is_failing = (is_down || it.awaits_sidecar()) && it.state_age_s >= PATIENCE_S;
             said(ConditionKind::SettingsDiffer, "Refused", "spec.postgresql: ")
                 .or_else(|| said(ConditionKind::StartsFail, "InstanceFails", suspect))
                 .or_else(|| is_failing.then(|| Next::Stall("InstanceFails", it.describe())))

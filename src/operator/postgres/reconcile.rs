@@ -279,12 +279,15 @@ impl Pass<'_> {
             && nodes.is_established
             && report.sight.catalog != self.catalog_id()
         {
-            let why = "the primary has not confirmed spec.roles and spec.databases; \
-                       they need Regent 0.3.0 in spec.regentImage";
-            report.open.push(Next::Wait(why.to_owned()));
+            let why = "the primary has not confirmed spec.roles and spec.databases";
+            let fix = "; the operator must reach port 8008 of an agent of Regent 0.3.0";
+            let is_unseen = report.sight.login.is_some() && report.sight.major.is_none();
+            report.open.push(Next::Wait(format!("{why}{}", if is_unseen { fix } else { "" })));
         }
         if let Some(Login::Fails(why)) = &report.sight.login {
-            report.open.push(Next::Wait(format!("the Secret -app does not log in: {why}")));
+            let fix = "; the role gets the password of the key app in the Secret -passwords when you change it";
+            let fix = if self.record.sets_password { "" } else { fix };
+            report.open.push(Next::Wait(format!("the Secret -app does not log in: {why}{fix}")));
         }
         Ok(())
     }

@@ -143,7 +143,11 @@ impl Report {
             _ if nodes.declared.is_none() => {
                 (Some(false), "NoPrimaryYet", "the service is not declared yet".to_owned())
             }
-            _ if nodes.follows() => (Some(false), "Following", nodes.problem()),
+            _ if nodes.follows() => (
+                Some(false),
+                "Following",
+                nodes.problem_of("follows_source").map_or_else(|| nodes.problem(), facts::describe),
+            ),
             _ if !nodes.is_established => (Some(false), "NoPrimaryYet", nodes.problem()),
             Some(Writes::Down) => (Some(false), "WritesDown", nodes.problem()),
             // A quarantined agent sends no reports, so the nodes do not know about writes.
@@ -217,6 +221,14 @@ impl Report {
 fn healthy(health: &v1::ServiceHealth) -> Condition {
     let worst =
         health.problems.iter().find(|it| it.severity == health.severity && it.severity != "ok");
+    if health.severity.is_empty() {
+        return Condition::new(
+            "Healthy",
+            None,
+            "NoReport",
+            "the nodes have not judged the service",
+        );
+    }
     let Some(worst) = worst else {
         return Condition::new(
             "Healthy",
@@ -248,6 +260,11 @@ fn approval(nodes: &Nodes, left: &[Next]) -> Condition {
         Some((_, Some(it))) => {
             let message =
                 format!("{} See `regent approvals show {}`", it.question, nodes.role.service);
+            if nodes.open_operation().is_some_and(|it| it.reason.contains(super::plan::ARE_COPIES))
+            {
+                let message = format!("the loss is unknown: {message}");
+                return Condition::new("ApprovalNeeded", true, LOSS_UNKNOWN, message);
+            }
             Condition::new("ApprovalNeeded", true, "FailoverWaits", message)
         }
         Some((problem, None)) => {

@@ -478,3 +478,15 @@ fn no_manifest_drops_what_the_published_secret_or_regent_needs() {
         assert!(wanted(&wrong).is_err_and(|it| it.contains(&format!("spec.{field}: "))), "{name}");
     }
 }
+
+#[test]
+fn a_sidecar_that_fails_stops_its_rollout_and_not_its_removal() {
+    let mut world = World::new(json!({}));
+    let fails = |it: &mut Instance| it.pod.as_mut().expect("a pod").awaits_sidecar = true;
+    fails(&mut world.instances[1]);
+    world.instances[2].pod.as_mut().expect("a pod").inputs = "older".to_owned();
+    assert_eq!(world.step(), None);
+    world.instances.iter_mut().for_each(fails);
+    world.record.target.pod.image = "without".to_owned();
+    assert_eq!(world.roll(true), "pod db-2, pod db-3, switch db-3, pod db-1");
+}

@@ -50,6 +50,8 @@ def additions() -> Figures:
             expect("\npg_up 1\n" in metrics(pod, 9187), f"the exporter of {pod['metadata']['name']} has no login")
         (operator,) = kube.select("pods", namespace="regent-system").values()
         expect('name="orders",condition="Ready"} 1' in metrics(operator, 8080), metrics(operator, 8080))
+        ORDERS.change(sidecars=[{"name": "broken", "command": ["false"]}])
+        wait("the failure", lambda: "container broken" in ORDERS.reports()["Reconciling"]["message"], 90)
         ORDERS.change(services=None, certificateNames=None, sidecars=None, roles=None)
     same(kube.get("services", "orders-rw")["spec"]["type"], "ClusterIP", "the type without a template")
     return writers.figures()

@@ -139,8 +139,8 @@ def restored_volumes() -> None:
         restore_claims(f"{GROUP}/instance")
         ORDERS.create(instances=2)
         awaits_approval(ORDERS)
-        (approve,) = re.findall(r"regent (approve orders \d+(?: --unproven-fence)?)", kube.regent("approvals show orders"))
-        shell(f"kubectl exec deploy/regent-cli-oncall -- regent {approve} --reason test")
+        approve = re.findall(r"regent approve orders .*", kube.regent("approvals show orders"))[0]
+        shell(f"kubectl exec deploy/regent-cli-oncall -- {approve.replace('...', 'test')}")
         ORDERS.settle()
         writers.check_rows()
 

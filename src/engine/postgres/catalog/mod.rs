@@ -69,7 +69,10 @@ impl Postgres {
         for database in catalog.databases.iter().filter(|it| !it.absent).filter(is_due) {
             match session(&database.name).await {
                 Ok(link) => {
-                    let changes = database.extension_changes(&read(&link, EXTENSIONS).await?);
+                    let changes = database.extension_changes(
+                        &present[&database.name],
+                        &read(&link, EXTENSIONS).await?,
+                    );
                     refusals.extend(carry_out(&link, changes).await?);
                 }
                 Err(ChangeError::Sql(error)) if error.answer().is_some() => {

@@ -175,7 +175,7 @@ impl Database {
         Some(change(&object, action, sql))
     }
 
-    pub fn extension_changes(&self, versions: &Found<String>) -> Vec<Change> {
+    pub fn extension_changes(&self, owner: &str, versions: &Found<String>) -> Vec<Change> {
         let one = |it: &Extension| {
             let (extension, found) = (name(&it.name), versions.get(&it.name));
             let (action, sql) = match found {
@@ -187,12 +187,20 @@ impl Database {
                 None => {
                     let more = clause("SCHEMA", it.schema.as_ref(), name)
                         + &clause("VERSION", it.version.as_ref(), literal);
-                    let schema = clause("CREATE SCHEMA IF NOT EXISTS", it.schema.as_ref(), name);
+                    let schema = it.schema.as_ref().map_or_else(String::new, |it| {
+                        format!(
+                            "CREATE SCHEMA IF NOT EXISTS {} AUTHORIZATION {}",
+                            name(it),
+                            name(owner)
+                        )
+                    });
                     // The session's path would put the extension into `pg_catalog`.
                     let path = "SET LOCAL search_path = public";
                     (
                         "create",
-                        format!("{path};{schema}; CREATE EXTENSION {extension}{more} CASCADE"),
+                        format!(
+                            "{path};{schema}; CREATE EXTENSION IF NOT EXISTS {extension}{more} CASCADE"
+                        ),
                     )
                 }
             };

@@ -4,6 +4,7 @@
 
 mod adopt;
 mod audit;
+mod catalog;
 mod copies;
 mod declared;
 mod disk;
