@@ -1,4 +1,4 @@
-//! The chart's values for each resource. They enter `podTemplate`, so pods follow them as they follow that field.
+//! The chart's values for each resource. They enter `podTemplate`, so pods follow them like that field.
 
 use serde_json::{Value, json};
 

@@ -74,8 +74,8 @@ pub async fn back_up(
     take(&Postgres::new(engine_options(config))?, unless_after).await
 }
 
-/// While this instance is the primary, takes a backup whenever the newest one is older than `every_ms`, or than
-/// a time of [`TIMES`] that has passed.
+/// While this instance is the primary, takes a backup whenever the newest one is older than `every_ms`, or
+/// than a time of [`TIMES`] that has passed.
 pub(crate) async fn schedule(
     postgres: Arc<Postgres>,
     (every_ms, passfile_source): (u64, Option<PathBuf>),

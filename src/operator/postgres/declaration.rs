@@ -9,7 +9,7 @@ use regent_core::timing::Timing;
 use super::facts::{Instance, Nodes};
 use super::plan::Next;
 use super::policy;
-use super::resource::Spec;
+use super::resource::{Spec, backup, catalog, source};
 
 /// For `kubectl exec` and for the backup program. Only the pod reaches the socket.
 pub const LOCAL_ACCESS: &str = "local all postgres peer";
@@ -56,9 +56,9 @@ pub fn wanted(name: &ServiceName, spec: &Spec) -> Result<Declaration, String> {
     let problems = sample.validate(&Timing::FAST).into_iter().chain(settings.validate(&sample));
     let field = |it| format!("spec.{it}").replace("spec.policy.follow", "spec.source.primary");
     let mut problems: Vec<_> = problems.map(field).collect();
-    problems.extend(super::catalog::problems(spec));
-    problems.extend(super::backup::problems(spec));
-    problems.extend(super::source::problems(name.as_str(), spec));
+    problems.extend(catalog::problems(spec));
+    problems.extend(backup::problems(spec));
+    problems.extend(source::problems(name.as_str(), spec));
     if policy.check.as_ref().is_some_and(|it| it.user != spec.bootstrap.owner) {
         problems.push(
             "spec.policy.check.user: the agents lack its password; use bootstrap.owner".to_owned(),

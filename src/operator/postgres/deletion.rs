@@ -1,4 +1,5 @@
-//! The deletion of a `Postgres`, and the field `stopped`: its pods stop in order, and all that a re-creation needs stays.
+//! The deletion of a `Postgres`, and the field `stopped`: the pods stop in order, and all that a new
+//! start needs stays.
 //!
 //! That is the claims, the passwords, and the declaration. The nodes thus still know which instances have
 //! each acknowledged write.

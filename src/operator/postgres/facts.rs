@@ -141,6 +141,14 @@ impl Nodes {
     }
 }
 
+/// The stage of a cutover, with the last words of the instances that it waits for.
+pub fn progress(cutover: &v1::Cutover) -> String {
+    let stage = cutover.stages.last().map_or("", |it| &it.name);
+    let said = cutover.due.iter().filter(|it| !it.1.is_empty());
+    let said: String = said.map(|(instance, what)| format!("; {instance}: {what}")).collect();
+    format!("cutover {}, {}, is in the stage {stage}{said}", cutover.id, cutover.title)
+}
+
 /// A problem with its next step, and with the field that takes that step here.
 pub fn describe(problem: &Problem) -> String {
     let field = match &*problem.code {

@@ -4,12 +4,11 @@
 //! `facts`, and does the one step that `plan` chooses. Most steps only change the record.
 //! `declaration`, `facts`, `manifests`, `plan`, `pod`, `policy`, `status` and `trial` are pure.
 
-mod backup;
-mod catalog;
 mod declaration;
 mod deletion;
 mod drills;
 mod facts;
+mod look;
 mod manifests;
 mod memory;
 mod mounted;
@@ -24,13 +23,11 @@ mod reconcile;
 mod record;
 pub mod resource;
 mod sight;
-mod source;
 mod status;
 mod steps;
 #[cfg(test)]
 mod tests;
 mod trial;
-mod upgrade;
 
 pub use memory::Memories;
 pub use reconcile::reconcile;

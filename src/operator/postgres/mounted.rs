@@ -2,22 +2,21 @@
 //!
 //! Each pod mounts that Secret, so a change needs no new pod. A file whose input is wrong stays as it is.
 
+mod backups;
+
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::catalog;
 use super::manifests::with_app_line;
 use super::plan::Next;
 use super::reconcile::Pass;
 use super::record::Record;
-use super::resource::SecretKey;
+use super::resource::{SecretKey, catalog, source};
 use crate::api::SECRET;
 use crate::error::{Error, Result};
 use crate::object::{self, INSTANCE_LABEL, label, secret_text};
 
-/// Where pods have the files.
-pub const DIRECTORY: &str = "/etc/regent/passwords";
 const CATALOG: &str = "catalog.json";
 /// The annotation of a pod with the digest of the files.
 const MOUNTED: &str = "regent.example.org/passwords";
@@ -88,7 +87,7 @@ impl Pass<'_> {
             }
             if let Some(ca) = &source.ca {
                 let text = self.read_key("source.primary.ca", ca, open).await?;
-                files.extend(text.map(|it| (super::source::CA, Some(it))));
+                files.extend(text.map(|it| (source::CA, Some(it))));
             }
         }
         files.insert("pgpass", passfile);

@@ -1,7 +1,10 @@
 //! The next step for one service: a pure function of the facts.
 //!
-//! No step promotes an instance without a proof or an approval. An instance that serves is stopped only while the instances that stay are
-//! healthy, and a primary only after a switchover, unless it is alone.
+//! No step promotes an instance without a proof or an approval. An instance that serves is stopped only while
+//! the instances that stay are healthy, and a primary only after a switchover, unless it is alone.
+
+mod source;
+mod upgrade;
 
 use regent_core::role::condition::ConditionKind;
 use regent_core::spec::{Mode, SyncScope, TooFewSync};
@@ -10,8 +13,9 @@ use regent_rpc::convert::words::InstanceState::{Quarantined, Runs, Silent};
 use regent_rpc::convert::words::Run;
 use regent_rpc::pb::v1::begin_cutover_request::{Depth, Goal};
 
+pub use self::source::is_abandoned;
 use super::declaration;
-use super::facts::{Instance, Nodes, describe};
+use super::facts::{Instance, Nodes, describe, progress};
 use super::record::{Build, Member, Record, Retired};
 use super::resource::Spec;
 
@@ -19,7 +23,10 @@ use super::resource::Spec;
 pub const UNTIL_ARMED: &str = "lease mode waits until each instance is armed";
 pub const WHILE_DELETED: &str = "the resource Postgres is deleted";
 pub const WHILE_STOPPED: &str = "spec.stopped is set";
-pub const UNTIL_RESUMED: &str = "the volumes are restored, and the nodes are new. The loss is unknown: commits after the copy are missing";
+pub const UNTIL_RESUMED: &str = "the volumes are restored, and the nodes are new. \
+    The loss is unknown: commits after the copy are missing";
+/// The reason of a condition about restored volumes that wait for a person.
+pub const LOSS_UNKNOWN: &str = "LossUnknown";
 /// In the reason of the operator's request for an approval.
 pub const ARE_COPIES: &str = "have come back under new claims";
 /// An empty volume leaves its quarantine by itself, when the sync set has changed.
@@ -107,7 +114,7 @@ pub fn plan(facts: &Facts<'_>) -> Vec<Next> {
         facts.source(),
         facts.refused_takeover(),
         facts.upgrade(),
-        facts.spec.and_then(|it| it.backup.as_ref()?.awaited(facts.nodes, facts.now_ms)),
+        facts.requested_backup(),
         facts.failing(),
         facts.instances.iter().find(|it| it.awaits_sidecar()).map(|it| Next::Wait(it.describe())),
         facts.unrest(&[]).map(Next::Wait),
@@ -138,7 +145,7 @@ impl Facts<'_> {
         let pause = self.nodes.role.paused.as_ref();
         let operation =
             self.nodes.open_operation().map(|it| format!("{} {} is under way", it.kind, it.id));
-        let operation = operation.or(self.nodes.open_cutover().map(super::upgrade::progress));
+        let operation = operation.or(self.nodes.open_cutover().map(progress));
         operation.or(pause.map(|it| format!("{} has paused the service: {}", it.by, it.reason)))
     }
 
@@ -206,7 +213,7 @@ impl Facts<'_> {
                 let fix =
                     "make sure that the original runs nowhere, and accept that by `regent resume";
                 let message = format!("{UNTIL_RESUMED}; {fix} {}`", self.nodes.role.service);
-                Some(Next::Stall(super::status::LOSS_UNKNOWN, message))
+                Some(Next::Stall(LOSS_UNKNOWN, message))
             }
             Some(UNTIL_ARMED | WHILE_DELETED | WHILE_STOPPED) if !must_wait && is_back => {
                 Some(Next::Do(Step::Resume))
@@ -221,6 +228,14 @@ impl Facts<'_> {
         let stall =
             |(code, reason)| Some(Next::Stall(reason, describe(self.nodes.problem_of(code)?)));
         stalls.into_iter().find_map(stall)
+    }
+
+    fn requested_backup(&self) -> Option<Next> {
+        let at = u64::try_from(self.spec?.backup.as_ref()?.requested_ms()?).ok()?;
+        let newest = self.nodes.health.restorable.as_ref().and_then(|it| it.newest_backup_ms);
+        let why = "the backup of spec.backup.requestedAt has not ended";
+        (self.nodes.is_established && at <= self.now_ms && newest.is_none_or(|it| it <= at))
+            .then(|| Next::Wait(why.to_owned()))
     }
 
     fn weak(&self) -> Option<Next> {

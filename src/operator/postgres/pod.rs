@@ -91,7 +91,7 @@ fn containers(record: &Record, member: &Member) -> [Value; 3] {
         ("config", "/etc/regent/config"),
         ("config", "/etc/passwd"),
         ("tls", "/etc/regent/tls"),
-        ("passwords", super::mounted::DIRECTORY),
+        ("passwords", super::resource::FILES),
     ];
     mounts.extend(record.has_wal_claims.then_some(("wal", WAL_VOLUME)));
     // `--if-new` asks the nodes whether the service ever had a primary. The trial of an image needs the

@@ -116,7 +116,8 @@ impl Pass<'_> {
     async fn apply_service(&self, ending: &str, service: Value) -> Result<()> {
         let refused = |error: Error| match error.code() {
             Some(422) => Error::other(format!(
-                "spec.services.{ending}: {error}; correct it, or delete the Service if its field cannot change"
+                "spec.services.{ending}: {error}; \
+                 correct it, or delete the Service if its field cannot change"
             )),
             _ => error,
         };

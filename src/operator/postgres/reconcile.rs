@@ -19,14 +19,15 @@ use super::record::{self, Record};
 use super::resource::Spec;
 use super::sight::Login;
 use super::status::{self, Report};
-use super::{declaration, deletion, passwords, source};
+use super::{declaration, deletion, passwords};
 use crate::api::{self, Kind, Kube};
 use crate::controller::Context;
 use crate::coordinator::{self, Link};
 use crate::error::{Error, Result};
 use crate::object::{self, POSTGRES_LABEL, annotation, label, text};
 
-/// At rest, a reconciliation costs three reads at the nodes. It asks the API server only for the user's Secrets.
+/// At rest, a reconciliation costs three reads at the nodes. The API server is asked only for the
+/// user's Secrets.
 const AT_REST: Duration = Duration::from_secs(2);
 const AT_WORK: Duration = Duration::from_secs(1);
 
@@ -151,15 +152,17 @@ async fn work(
     }
     let given = spec.pod_template.as_ref().and_then(|it| it.run_as_user);
     if pass.record.is_started && given != pass.record.target.pod.template.run_as_user {
-        let why = "spec.podTemplate.runAsUser: the data belongs to the former id; create another Postgres, whose spec.source names this one";
+        let why = "spec.podTemplate.runAsUser: the data belongs to the former id; \
+                   create another Postgres, whose spec.source names this one";
         report.open.push(Next::Unapplied(why.to_owned()));
     }
     let mut wanted = wanted.ok();
     if let Some((declared, _)) = wanted.as_mut().filter(|_| pass.record.is_started) {
         declared.policy.follow = None;
     }
-    if source::is_abandoned(spec, &nodes) {
-        let why = "spec.source.primary: it is removed before its takeover; set it again, or delete the Postgres";
+    if plan::is_abandoned(spec, &nodes) {
+        let why = "spec.source.primary: it is removed before its takeover; \
+                   set it again, or delete the Postgres";
         report.open.push(Next::Stall("InvalidSpec", why.to_owned()));
         wanted = None;
     }
@@ -285,7 +288,8 @@ impl Pass<'_> {
             report.open.push(Next::Wait(format!("{why}{}", if is_unseen { fix } else { "" })));
         }
         if let Some(Login::Fails(why)) = &report.sight.login {
-            let fix = "; the role gets the password of the key app in the Secret -passwords when you change it";
+            let fix = "; the role gets the password of the key app in the Secret -passwords \
+                       when you change it";
             let fix = if self.record.sets_password { "" } else { fix };
             report.open.push(Next::Wait(format!("the Secret -app does not log in: {why}{fix}")));
         }

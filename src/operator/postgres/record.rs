@@ -6,10 +6,11 @@
 
 use std::ops::Not;
 
+use regent_rpc::pb::v1;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::resource::{Bootstrap, Resources, Spec};
+use super::resource::{Bootstrap, FILES, Resources, Spec, backup, upgrade};
 use crate::object::{digest, without_nulls};
 use crate::workload::{FreeForm, PodTemplate};
 
@@ -39,7 +40,15 @@ pub struct Record {
     pub kept_major: Option<u32>,
     /// The cutover that has kept it, if `spec.upgrade` has begun that.
     pub kept_by: Option<u64>,
-    pub upgrade: Option<super::upgrade::Ended>,
+    pub upgrade: Option<Ended>,
+}
+
+/// The last step of `spec.upgrade` that has ended. The nodes show only the newest cutover.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Ended {
+    pub reason: String,
+    /// `None`: it has succeeded.
+    pub failure: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -101,7 +110,7 @@ impl Build {
             template.run_as_user = self.pod.template.run_as_user;
         }
         if spec.configures_pgbackrest() {
-            let file = format!("{}/{}", super::mounted::DIRECTORY, super::backup::CONFIG);
+            let file = format!("{}/{}", FILES, backup::CONFIG);
             let variable = json!({ "name": "PGBACKREST_CONFIG", "value": file });
             template.env.get_or_insert_default().insert(0, FreeForm(variable));
         }
@@ -158,6 +167,22 @@ impl Record {
         let build = self.target.clone();
         self.members.push(Member { name: name.clone(), build, retired: None, claim: None });
         name
+    }
+
+    /// `major`: the version that an agent reports now.
+    pub fn note_cutover(&mut self, newest: Option<&v1::Cutover>, major: Option<u32>) {
+        if let Some(major) = major.filter(|it| Some(*it) != self.major) {
+            self.kept_major = self.major.replace(major);
+        }
+        let Some(ended) = newest.filter(|it| it.state != "open") else { return };
+        if ended.reason.starts_with(upgrade::OWN) {
+            let failure = (ended.state != "done").then(|| ended.given_up.join("; "));
+            self.upgrade = Some(Ended { reason: ended.reason.clone(), failure });
+            self.kept_by = (ended.kept == ended.id).then_some(ended.id).or(self.kept_by);
+        }
+        if ended.kept == 0 {
+            (self.kept_major, self.kept_by) = (None, None);
+        }
     }
 
     pub fn active(&self) -> impl Iterator<Item = &Member> {

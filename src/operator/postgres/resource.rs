@@ -1,5 +1,10 @@
 //! The resource `Postgres`. The comments of its fields are the text of `kubectl explain`.
 
+pub mod backup;
+pub mod catalog;
+pub mod source;
+pub mod upgrade;
+
 use std::collections::BTreeMap;
 
 use kube::CustomResource;
@@ -9,6 +14,9 @@ use serde_json::{Value, json};
 
 use crate::condition::Condition;
 use crate::workload::{FreeForm, PodTemplate, Storage};
+
+/// Where pods mount the Secret `NAME-passwords`.
+pub const FILES: &str = "/etc/regent/passwords";
 
 #[derive(CustomResource, Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[kube(
@@ -56,15 +64,15 @@ pub struct Spec {
     pub resources: Option<Resources>,
     /// Requests and limits of the container agent, which also runs clones and backups.
     pub agent_resources: Option<Resources>,
-    /// The application's database. It can change only with a source, which must have the role and the database.
+    /// The application's database. It can change only with a source, which must have both names.
     #[serde(default)]
     pub bootstrap: Bootstrap,
     /// Roles that the primary keeps as declared. An entry for bootstrap.owner can name its password.
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))]
-    pub roles: Option<Vec<super::catalog::Role>>,
+    pub roles: Option<Vec<catalog::Role>>,
     /// Databases, and their extensions.
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))]
-    pub databases: Option<Vec<super::catalog::Database>>,
+    pub databases: Option<Vec<catalog::Database>>,
     /// The keys of the table policy in a declaration. The mode is quorum by default.
     #[serde(default = "usual_policy")]
     #[schemars(schema_with = "super::policy::schema")]
@@ -79,11 +87,11 @@ pub struct Spec {
     /// Additions to each pod of an instance.
     pub pod_template: Option<PodTemplate>,
     /// Archives WAL and takes base backups. The program gets the variables and volumes of podTemplate.
-    pub backup: Option<super::backup::Backup>,
+    pub backup: Option<backup::Backup>,
     /// Where the first data comes from. It counts only until the service has had a primary.
-    pub source: Option<super::source::Source>,
+    pub source: Option<source::Source>,
     /// A step of an upgrade to another major version. A changed image alone starts none.
-    pub upgrade: Option<super::upgrade::Upgrade>,
+    pub upgrade: Option<upgrade::Upgrade>,
     /// PgBouncer, which holds the application's sessions during a switchover.
     pub pooler: Option<Pooler>,
     /// Drills that run by themselves. The pod NAME-probe runs and measures them.

@@ -7,7 +7,7 @@ use regent_rpc::pb::v1;
 use serde_json::Value;
 
 use super::facts::{self, Instance, Nodes};
-use super::plan::Next;
+use super::plan::{ARE_COPIES, LOSS_UNKNOWN, Next};
 use super::record::Record;
 use super::resource::{Cutover, InstanceStatus, Operation, Spec, Status};
 use super::sight::{Login, Sight};
@@ -16,8 +16,6 @@ use crate::object::{items, text};
 
 /// The reason of a change that waits for approvers.
 pub const GUARDED: &str = "ChangeGuarded";
-/// The same of restored volumes that wait for an operator.
-pub const LOSS_UNKNOWN: &str = "LossUnknown";
 const OUTAGE_S: i64 = 120;
 
 /// What one reconciliation has found.
@@ -204,6 +202,12 @@ impl Report {
         ];
         let problem =
             self.instances.iter().find_map(|it| kinds.iter().find_map(|kind| it.condition(*kind)));
+        // The same manifests after a disaster give an empty database beside the old archive.
+        if let Some(why) = problem.filter(|it| it.contains("--claim-archive")) {
+            let fix = "To get the data of an existing archive, run `regent database restore`, \
+                       or create the Postgres with spec.source.backup";
+            return Condition::new("BackedUp", false, "ArchiveFails", format!("{why}. {fix}"));
+        }
         let restorable = self.nodes.as_ref().and_then(|it| it.health.restorable.as_ref());
         let (holds, reason, message) = match (problem, restorable) {
             (Some(problem), _) => (Some(false), "ArchiveFails", problem),
@@ -260,8 +264,7 @@ fn approval(nodes: &Nodes, left: &[Next]) -> Condition {
         Some((_, Some(it))) => {
             let message =
                 format!("{} See `regent approvals show {}`", it.question, nodes.role.service);
-            if nodes.open_operation().is_some_and(|it| it.reason.contains(super::plan::ARE_COPIES))
-            {
+            if nodes.open_operation().is_some_and(|it| it.reason.contains(ARE_COPIES)) {
                 let message = format!("the loss is unknown: {message}");
                 return Condition::new("ApprovalNeeded", true, LOSS_UNKNOWN, message);
             }

@@ -44,7 +44,7 @@ pub(crate) use identity::hex;
 pub use identity::{IdentityError, PeerIdentity};
 pub use material::{plain_pem, sha256_of_bundle};
 pub use places::{NoPlace, Shares};
-pub use public::PublicTls;
+pub use public::{PublicTls, client_trusting};
 pub use verify::ExpectPeer;
 
 use identity::Facts;

@@ -7,8 +7,10 @@ use std::time::Instant;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig};
 
 use super::material::{chain, private_key, read};
 use super::{TlsError, WATCH_INTERVAL};
@@ -19,6 +21,15 @@ pub struct PublicTls {
     key: PathBuf,
     /// The last usable pair, and when the files were read.
     loaded: Mutex<(Option<Arc<ServerConfig>>, Option<Instant>)>,
+}
+
+/// For a client of such a port that trusts the authorities in this PEM text.
+pub fn client_trusting(bundle: &str) -> Option<ClientConfig> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(CertificateDer::pem_slice_iter(bundle.as_bytes()).flatten());
+    let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+    let config = config.with_safe_default_protocol_versions().ok()?;
+    Some(config.with_root_certificates(roots).with_no_client_auth())
 }
 
 fn configure(cert: &Path, key: &Path) -> Result<Arc<ServerConfig>, TlsError> {

@@ -15,7 +15,7 @@ def as_reports(query: str, password: str) -> object:
 
 
 def stalls_with(words: str) -> None:
-    wait(f"a condition with {words}", lambda: words in ORDERS.reports(Stalled=True, Ready=True)["Stalled"]["message"], 40)
+    wait(f"Stalled with {words}", lambda: words in ORDERS.reports(Stalled=True, Ready=True)["Stalled"]["message"], 40)
 
 
 def has(catalog: str, column: str, name: str) -> bool:

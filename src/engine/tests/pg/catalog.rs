@@ -13,7 +13,10 @@ async fn an_open_primary_gets_the_catalog_once_and_its_log_gets_no_verifier() {
     one.pg.init(&rig.secrets).await.unwrap();
     one.pg.create_admin("dba", &rig.password).await.unwrap();
     one.start(&StartAs::Primary { names: SyncNames::Unprotected }).await;
-    let extensions = json!([{ "name": "absent" }, { "name": "citext", "schema": "more" }, { "name": "earthdistance" }, { "name": "cube" }]);
+    let extensions = json!([
+        { "name": "absent" }, { "name": "citext", "schema": "more" },
+        { "name": "earthdistance" }, { "name": "cube" },
+    ]);
     let file = json!({
         "roles": [{ "name": "shop", "flags": ["login"], "password": rig.password.reveal() }],
         "databases": [{ "name": "shop", "owner": "shop", "locale": "C", "extensions": extensions }],

@@ -1,98 +1,17 @@
-//! The field `upgrade`, and the cutover that is open.
+//! The steps of the field `upgrade`, and the cutover that is open.
 //!
 //! A manifest is applied again and again, and a step may discard commits. So each step runs once, and `back`
 //! and `discard` touch only the data that this field's own step has kept.
 
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::begin_cutover_request::{Depth, Goal};
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::plan::{Facts, Next, Step};
-use super::record::Record;
+use super::{Facts, Next, Step};
 use crate::object::digest;
-
-/// The reason of each cutover that this field begins starts so.
-const OWN: &str = "spec.upgrade: ";
-
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
-pub struct Upgrade {
-    /// The new major version. spec.image must have both versions until the step discard has run.
-    #[schemars(range(min = 14, max = 99))]
-    to: i32,
-    /// rehearse upgrades a copy, and removes it. run upgrades the service, and keeps the old data.
-    /// back returns to that data, and discards all later commits. discard removes the kept data.
-    step: Stage,
-    /// logical pauses writes for seconds. physical pauses them until the standbys are cloned again.
-    #[serde(default)]
-    way: Way,
-    /// Raise it to repeat a step.
-    #[serde(default)]
-    attempt: i32,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-enum Stage {
-    Rehearse,
-    Run,
-    Back,
-    Discard,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-enum Way {
-    #[default]
-    Logical,
-    Physical,
-}
-
-/// The last step that has ended. The nodes show only the newest cutover.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Ended {
-    reason: String,
-    /// `None`: it has succeeded.
-    failure: Option<String>,
-}
-
-impl Upgrade {
-    pub fn needs_logical_wal(&self) -> bool {
-        self.way == Way::Logical && matches!(self.step, Stage::Rehearse | Stage::Run)
-    }
-
-    fn request(&self) -> String {
-        let Self { to, step, way, attempt } = self;
-        format!("{OWN}{step:?} {to}, {way:?}, attempt {attempt}, ").to_lowercase()
-    }
-}
-
-impl Record {
-    /// `major`: the version that an agent reports now.
-    pub fn note_cutover(&mut self, newest: Option<&v1::Cutover>, major: Option<u32>) {
-        if let Some(major) = major.filter(|it| Some(*it) != self.major) {
-            self.kept_major = self.major.replace(major);
-        }
-        let Some(ended) = newest.filter(|it| it.state != "open") else { return };
-        if ended.reason.starts_with(OWN) {
-            let failure = (ended.state != "done").then(|| ended.given_up.join("; "));
-            self.upgrade = Some(Ended { reason: ended.reason.clone(), failure });
-            self.kept_by = (ended.kept == ended.id).then_some(ended.id).or(self.kept_by);
-        }
-        if ended.kept == 0 {
-            (self.kept_major, self.kept_by) = (None, None);
-        }
-    }
-}
-
-/// The stage of a cutover, with the last words of the instances that it waits for.
-pub fn progress(cutover: &v1::Cutover) -> String {
-    let stage = cutover.stages.last().map_or("", |it| &it.name);
-    let said = cutover.due.iter().filter(|it| !it.1.is_empty());
-    let said: String = said.map(|(instance, what)| format!("; {instance}: {what}")).collect();
-    format!("cutover {}, {}, is in the stage {stage}{said}", cutover.id, cutover.title)
-}
+use crate::postgres::facts::progress;
+use crate::postgres::resource::source;
+use crate::postgres::resource::upgrade::{OWN, Stage, Upgrade, Way};
 
 impl Facts<'_> {
     /// Aborts a cutover that a field has begun, and asks for no more.
@@ -105,7 +24,7 @@ impl Facts<'_> {
             ];
             requests.iter().flatten().any(|it| open.reason.starts_with(it))
         });
-        let is_own = [OWN, "spec.source.backup "].iter().any(|it| open.reason.starts_with(it));
+        let is_own = [OWN, source::OWN].iter().any(|it| open.reason.starts_with(it));
         let can_abort = open.stages.iter().all(|it| it.name != "swap");
         Some(match is_own && !is_wanted && can_abort {
             true => Next::Do(Step::AbortCutover(open.id)),

@@ -1,20 +1,14 @@
-//! The field `backup`, and the files that it becomes: pgBackRest's configuration, and the times of backups.
+//! The field `backup`, and the times of its backups.
 
 use jiff::civil::Time;
 use jiff::{SignedDuration, Timestamp, ToSpan as _};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::facts::Nodes;
-use super::mounted::{DIRECTORY, Files};
-use super::plan::Next;
-use super::reconcile::Pass;
-use super::resource::{SecretKey, Spec};
-use crate::error::Result;
+use super::{SecretKey, Spec};
 
 const PGBACKREST: &str = "/usr/share/regent/pgbackrest";
 pub const CONFIG: &str = "pgbackrest.conf";
-const TIMES: &str = "backup-times";
 /// The agents keep the schedule for so many days without the operator.
 const DAYS_AHEAD: i64 = 30;
 /// Under a schedule, a backup that is older was missed. It allows for a change of the clocks.
@@ -28,15 +22,15 @@ pub struct Backup {
     pub program: Vec<String>,
     /// Without a schedule, the primary takes a base backup when the newest is this old, such as 30m or 24h.
     #[schemars(regex(pattern = "^[1-9][0-9]{0,2}[mh]$"))]
-    every: String,
-    schedule: Option<Schedule>,
+    pub every: String,
+    pub schedule: Option<Schedule>,
     /// The primary takes a backup at this time, unless one has ended since. Set the present time for one now.
     #[schemars(extend("format" = "date-time"))]
-    requested_at: Option<String>,
+    pub requested_at: Option<String>,
     /// Without it pgBackRest removes no backup.
-    retention: Option<Retention>,
+    pub retention: Option<Retention>,
     /// The repository of pgBackRest.
-    s3: Option<S3>,
+    pub s3: Option<S3>,
 }
 
 impl Default for Backup {
@@ -47,7 +41,7 @@ impl Default for Backup {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
-struct Schedule {
+pub struct Schedule {
     /// The times of each day's backups, such as "02:30".
     #[schemars(
         length(min = 1, max = 24),
@@ -59,13 +53,13 @@ struct Schedule {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
-struct Retention {
+pub struct Retention {
     /// So many backups stay, with their WAL.
     #[schemars(range(min = 1))]
-    backups: Option<i32>,
+    pub backups: Option<i32>,
     /// Or: each moment of so many days can be restored.
     #[schemars(range(min = 1))]
-    days: Option<i32>,
+    pub days: Option<i32>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -73,21 +67,21 @@ struct Retention {
 pub struct S3 {
     /// HOST or HOST:PORT. It must speak TLS.
     #[schemars(regex(pattern = r"^\S+$"))]
-    endpoint: String,
+    pub endpoint: String,
     #[schemars(regex(pattern = r"^\S+$"))]
-    region: String,
+    pub region: String,
     #[schemars(regex(pattern = r"^\S+$"))]
-    bucket: String,
+    pub bucket: String,
     /// A folder of the bucket. Two services of one name need different folders.
     #[schemars(regex(pattern = r"^\S+$"))]
-    path: String,
+    pub path: String,
     /// Whether a request has the bucket in its path, as MinIO expects, and not in its host.
     #[serde(default)]
-    path_style: bool,
-    access_key_id: SecretKey,
-    secret_access_key: SecretKey,
+    pub path_style: bool,
+    pub access_key_id: SecretKey,
+    pub secret_access_key: SecretKey,
     /// A private authority of the endpoint's certificate.
-    ca: Option<SecretKey>,
+    pub ca: Option<SecretKey>,
 }
 
 impl Backup {
@@ -96,12 +90,12 @@ impl Backup {
         every.map(|it| it.as_secs() * 1000)
     }
 
-    fn requested_ms(&self) -> Option<i64> {
+    pub fn requested_ms(&self) -> Option<i64> {
         Some(self.requested_at.as_ref()?.parse::<Timestamp>().ok()?.as_millisecond())
     }
 
     /// The error names the field.
-    fn times(&self, now: Timestamp) -> Result<Option<String>, String> {
+    pub fn times(&self, now: Timestamp) -> Result<Option<String>, String> {
         let mut all = Vec::from_iter(self.requested_ms());
         if let Some(Schedule { at, zone }) = &self.schedule {
             let wrong =
@@ -121,15 +115,6 @@ impl Backup {
             }
         }
         Ok((!all.is_empty()).then(|| all.iter().map(|it| format!("{it}\n")).collect()))
-    }
-
-    /// While a requested backup is not listed.
-    pub fn awaited(&self, nodes: &Nodes, now_ms: u64) -> Option<Next> {
-        let at = u64::try_from(self.requested_ms()?).ok().filter(|it| *it <= now_ms)?;
-        let newest = nodes.health.restorable.as_ref().and_then(|it| it.newest_backup_ms);
-        let why = "the backup of spec.backup.requestedAt has not ended";
-        (nodes.is_established && newest.is_none_or(|it| it <= at))
-            .then(|| Next::Wait(why.to_owned()))
     }
 }
 
@@ -158,73 +143,6 @@ pub fn problems(spec: &Spec) -> Vec<String> {
     ];
     let wrong = wrong.iter().filter(|it| it.0).map(|it| format!("spec.backup.{}", it.1));
     wrong.chain(backup.times(Timestamp::UNIX_EPOCH).err()).collect()
-}
-
-impl Pass<'_> {
-    /// The lines for one repository. `None`: `open` names a Secret that is missing.
-    async fn repository(
-        &self,
-        (field, s3): (&str, &S3),
-        ca_file: &'static str,
-        files: &mut Files,
-        open: &mut Vec<Next>,
-    ) -> Result<Option<String>> {
-        let id = self.read_key(&format!("{field}.accessKeyId"), &s3.access_key_id, open).await?;
-        let key =
-            self.read_key(&format!("{field}.secretAccessKey"), &s3.secret_access_key, open).await?;
-        let (Some(id), Some(key)) = (id, key) else { return Ok(None) };
-        let mut authorities = "/etc/ssl/certs/ca-certificates.crt".to_owned();
-        if let Some(ca) = &s3.ca {
-            let Some(text) = self.read_key(&format!("{field}.ca"), ca, open).await? else {
-                return Ok(None);
-            };
-            files.insert(ca_file, Some(text));
-            authorities = format!("{DIRECTORY}/{ca_file}");
-        }
-        let (path, style) =
-            (s3.path.trim_matches('/'), if s3.path_style { "path" } else { "host" });
-        let S3 { endpoint, region, bucket, .. } = s3;
-        Ok(Some(format!(
-            "repo1-type=s3\nrepo1-path=/{path}\nrepo1-s3-endpoint={endpoint}\nrepo1-s3-region={region}\n\
-             repo1-s3-bucket={bucket}\nrepo1-s3-uri-style={style}\nrepo1-s3-key={id}\n\
-             repo1-s3-key-secret={key}\nrepo1-storage-ca-file={authorities}\nrepo1-bundle=y\n"
-        )))
-    }
-
-    pub async fn backup_files(&self, files: &mut Files, open: &mut Vec<Next>) -> Result<()> {
-        if self.spec.paused || !problems(self.spec).is_empty() {
-            return Ok(());
-        }
-        let backup = self.spec.backup.clone().unwrap_or_default();
-        files.insert(TIMES, backup.times(Timestamp::now()).unwrap_or_default());
-        // Pods read the file until they are replaced, so it is never removed.
-        if !self.spec.configures_pgbackrest() {
-            return Ok(());
-        }
-        let mut config = "[global]\nlog-level-file=off\n".to_owned();
-        if let Some(Retention { backups, days }) = backup.retention {
-            let kind = if days.is_some() { "time" } else { "count" };
-            let count = backups.or(days).unwrap_or_default();
-            config += &format!("repo1-retention-full-type={kind}\nrepo1-retention-full={count}\n");
-        }
-        if let Some(s3) = &backup.s3 {
-            let lines = self.repository(("backup.s3", s3), "s3-ca.crt", files, open).await?;
-            let Some(lines) = lines else { return Ok(()) };
-            config += &lines;
-        }
-        let source = self
-            .spec
-            .source_archive()
-            .filter(|it| !self.record.is_started && it.of != self.owner.name());
-        if let Some((of, s3)) = source.and_then(|it| Some((&it.of, it.s3.as_ref()?))) {
-            let lines =
-                self.repository(("source.backup.s3", s3), super::source::CA, files, open).await?;
-            let Some(lines) = lines else { return Ok(()) };
-            config += &format!("[{of}]\n{lines}");
-        }
-        files.insert(CONFIG, Some(config));
-        Ok(())
-    }
 }
 
 #[cfg(test)]

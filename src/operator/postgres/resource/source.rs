@@ -3,30 +3,26 @@
 //! It counts only until the service has had a primary, so it can stay in the manifest.
 
 use regent_core::spec::Follow;
-use regent_rpc::convert::words::InstanceState::Silent;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::begin_cutover_request::{Depth, Goal};
+use regent_rpc::pb::v1::begin_cutover_request::Goal;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::backup::S3;
-use super::facts::Nodes;
-use super::mounted::DIRECTORY;
-use super::plan::{Facts, Next, Step};
-use super::resource::{SecretKey, Spec};
+use super::{FILES, SecretKey, Spec};
 use crate::object::{digest, without_nulls};
 
+/// The reason of each restore that this field begins starts so.
+pub const OWN: &str = "spec.source.backup ";
 /// The key of the source's authorities in the mounted Secret.
 pub const CA: &str = "source-ca.crt";
-/// The cause of a failed restore may be outside of the resource, such as a wrong key in a Secret.
-const RETRY_AFTER_MS: u64 = 30_000;
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Source {
     /// Restores an archive with the program of spec.backup.
     pub backup: Option<FromBackup>,
-    /// Follows a primary that this Coordinator does not manage. The service takes no writes until its takeover.
+    /// Follows a primary that this Coordinator does not manage. It takes no writes until the takeover.
     pub primary: Option<FromPrimary>,
 }
 
@@ -61,13 +57,13 @@ pub struct FromPrimary {
     slot_prefix: Option<String>,
     /// The authorities of the source's certificates. Without them no certificate is checked.
     pub ca: Option<SecretKey>,
-    /// prepare opens the approval request. now takes over, once the source has stopped and an approver agrees.
-    takeover: Option<Takeover>,
+    /// prepare opens the approval request. now takes over, if the source is down and an approver agrees.
+    pub takeover: Option<Takeover>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-enum Takeover {
+pub enum Takeover {
     Prepare,
     Now,
 }
@@ -89,13 +85,13 @@ impl FromPrimary {
             user: self.user.clone(),
             superuser: self.superuser.clone().unwrap_or(Follow::default().superuser),
             slot_prefix: self.slot_prefix.clone().unwrap_or_default(),
-            ca: self.ca.as_ref().map(|_| format!("{DIRECTORY}/{CA}")).unwrap_or_default(),
+            ca: self.ca.as_ref().map(|_| format!("{FILES}/{CA}")).unwrap_or_default(),
         }
     }
 }
 
 impl FromBackup {
-    fn goal(&self) -> Option<Goal> {
+    pub fn goal(&self) -> Option<Goal> {
         let to_ms = match &self.to {
             Some(to) => Some(to.parse::<jiff::Timestamp>().ok()?.as_millisecond().try_into().ok()?),
             None => None,
@@ -115,7 +111,7 @@ impl FromBackup {
 
     /// The reason of its cutover.
     pub fn request(&self) -> String {
-        format!("spec.source.backup {}", digest(&without_nulls(json!(self))))
+        format!("{OWN}{}", digest(&without_nulls(json!(self))))
     }
 }
 
@@ -135,14 +131,16 @@ pub fn problems(name: &str, spec: &Spec) -> Vec<String> {
         refuse(backup.goal().is_none(), ".backup.to: write a time such as 2027-03-06T09:41:00Z");
         refuse(
             backup.s3.is_some() && backup.of == name,
-            ".backup.s3: one name has one archive; give this Postgres another name, or use that bucket in spec.backup",
+            ".backup.s3: one name has one archive; \
+             give this Postgres another name, or use that bucket in spec.backup",
         );
     }
     if let Some(primary) = spec.outside_primary() {
         let mut roles = spec.roles.iter().flatten();
         refuse(
             !roles.any(|it| it.name == spec.bootstrap.owner && it.password_secret.is_some()),
-            ".primary: the application keeps its password; list bootstrap.owner in spec.roles, with a passwordSecret",
+            ".primary: the application keeps its password; \
+             list bootstrap.owner in spec.roles, with a passwordSecret",
         );
         refuse(
             primary.user == spec.bootstrap.owner,
@@ -150,82 +148,4 @@ pub fn problems(name: &str, spec: &Spec) -> Vec<String> {
         );
     }
     all
-}
-
-/// Without its source, a copy could become a primary beside it.
-pub fn is_abandoned(spec: &Spec, nodes: &Nodes) -> bool {
-    nodes.follows() && nodes.has_data() && spec.outside_primary().is_none()
-}
-
-impl Facts<'_> {
-    pub(super) fn source(&self) -> Option<Next> {
-        let spec = self.spec.filter(|_| !self.nodes.is_established)?;
-        if self.record.is_started {
-            let why = format!(
-                "the service has had data, so spec.source counts no more; run `regent database restore {}`",
-                self.nodes.role.service
-            );
-            let is_empty =
-                self.record.target.pod.awaits_source && self.all_report() && !self.nodes.has_data();
-            return is_empty.then_some(Next::Stall("DataLost", why));
-        }
-        let restore = spec.source_archive().and_then(|it| self.restore(it));
-        restore.or_else(|| self.take_over(spec.outside_primary()?.takeover?))
-    }
-
-    fn all_report(&self) -> bool {
-        self.instances
-            .iter()
-            .all(|it| self.nodes.row(&it.name).is_some_and(|row| row.live) && !it.is(Silent))
-    }
-
-    fn restore(&self, wanted: &FromBackup) -> Option<Next> {
-        let last = self.nodes.cutover.as_ref();
-        if self.nodes.has_data() || last.is_some_and(|it| it.state != "given-up") {
-            return None;
-        }
-        let reason = wanted.request();
-        if let Some(failed) = last.filter(|it| it.reason == reason)
-            && self.now_ms < failed.ended_ms + RETRY_AFTER_MS
-        {
-            let why = failed.given_up.join("; ");
-            let fix = "correct spec.source or spec.backup. The operator tries again";
-            return Some(Next::Stall(
-                "RestoreFailed",
-                format!("the restore has failed: {why}; {fix}"),
-            ));
-        }
-        Some(match self.all_report() && self.is_rolled_out() {
-            true => Next::Do(Step::Cutover { goal: wanted.goal()?, depth: Depth::Whole, reason }),
-            false => Next::Wait("the restore begins when all agents report".to_owned()),
-        })
-    }
-
-    fn take_over(&self, wanted: Takeover) -> Option<Next> {
-        let outside = self.nodes.outside.as_ref().filter(|it| !it.taken)?;
-        let answer = outside.approval.as_ref().and_then(|it| it.answer.as_ref());
-        if let Some(denial) = answer.filter(|it| !it.granted && outside.begun == 0) {
-            let fix = format!("to ask again, run `regent takeover {}`", self.nodes.role.service);
-            let why = format!("spec.source.primary.takeover: {} has denied it; {fix}", denial.by);
-            return Some(Next::Stall("TakeoverDenied", why));
-        }
-        match wanted {
-            Takeover::Prepare => {
-                outside.approval.is_none().then_some(Next::Do(Step::TakeOver { prepare: true }))
-            }
-            Takeover::Now if outside.begun != 0 => {
-                Some(Next::Wait("the takeover is under way".to_owned()))
-            }
-            Takeover::Now => Some(Next::Do(Step::TakeOver { prepare: false })),
-        }
-    }
-
-    /// It stands beside the next attempt.
-    pub(super) fn refused_takeover(&self) -> Option<Next> {
-        let outside = self.nodes.outside.as_ref().filter(|it| !it.taken && it.refused != 0)?;
-        let why =
-            format!("the takeover was refused: {}. The operator tries again", outside.refusal);
-        (self.spec?.outside_primary()?.takeover == Some(Takeover::Now) && outside.begun == 0)
-            .then_some(Next::Stall("TakeoverRefused", why))
-    }
 }

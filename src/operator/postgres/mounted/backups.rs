@@ -1,0 +1,78 @@
+//! pgBackRest's configuration, and the times of backups.
+
+use jiff::Timestamp;
+
+use super::Files;
+use crate::error::Result;
+use crate::postgres::plan::Next;
+use crate::postgres::reconcile::Pass;
+use crate::postgres::resource::backup::{CONFIG, Retention, S3, problems};
+use crate::postgres::resource::{FILES, source};
+
+const TIMES: &str = "backup-times";
+
+impl Pass<'_> {
+    /// The lines for one repository. `None`: `open` names a Secret that is missing.
+    async fn repository(
+        &self,
+        (field, s3): (&str, &S3),
+        ca_file: &'static str,
+        files: &mut Files,
+        open: &mut Vec<Next>,
+    ) -> Result<Option<String>> {
+        let id = self.read_key(&format!("{field}.accessKeyId"), &s3.access_key_id, open).await?;
+        let key =
+            self.read_key(&format!("{field}.secretAccessKey"), &s3.secret_access_key, open).await?;
+        let (Some(id), Some(key)) = (id, key) else { return Ok(None) };
+        let mut authorities = "/etc/ssl/certs/ca-certificates.crt".to_owned();
+        if let Some(ca) = &s3.ca {
+            let Some(text) = self.read_key(&format!("{field}.ca"), ca, open).await? else {
+                return Ok(None);
+            };
+            files.insert(ca_file, Some(text));
+            authorities = format!("{FILES}/{ca_file}");
+        }
+        let (path, style) =
+            (s3.path.trim_matches('/'), if s3.path_style { "path" } else { "host" });
+        let S3 { endpoint, region, bucket, .. } = s3;
+        Ok(Some(format!(
+            "repo1-type=s3\nrepo1-path=/{path}\nrepo1-s3-endpoint={endpoint}\nrepo1-s3-region={region}\n\
+             repo1-s3-bucket={bucket}\nrepo1-s3-uri-style={style}\nrepo1-s3-key={id}\n\
+             repo1-s3-key-secret={key}\nrepo1-storage-ca-file={authorities}\nrepo1-bundle=y\n"
+        )))
+    }
+
+    pub async fn backup_files(&self, files: &mut Files, open: &mut Vec<Next>) -> Result<()> {
+        if self.spec.paused || !problems(self.spec).is_empty() {
+            return Ok(());
+        }
+        let backup = self.spec.backup.clone().unwrap_or_default();
+        files.insert(TIMES, backup.times(Timestamp::now()).unwrap_or_default());
+        // Pods read the file until they are replaced, so it is never removed.
+        if !self.spec.configures_pgbackrest() {
+            return Ok(());
+        }
+        let mut config = "[global]\nlog-level-file=off\n".to_owned();
+        if let Some(Retention { backups, days }) = backup.retention {
+            let kind = if days.is_some() { "time" } else { "count" };
+            let count = backups.or(days).unwrap_or_default();
+            config += &format!("repo1-retention-full-type={kind}\nrepo1-retention-full={count}\n");
+        }
+        if let Some(s3) = &backup.s3 {
+            let lines = self.repository(("backup.s3", s3), "s3-ca.crt", files, open).await?;
+            let Some(lines) = lines else { return Ok(()) };
+            config += &lines;
+        }
+        let source = self
+            .spec
+            .source_archive()
+            .filter(|it| !self.record.is_started && it.of != self.owner.name());
+        if let Some((of, s3)) = source.and_then(|it| Some((&it.of, it.s3.as_ref()?))) {
+            let lines = self.repository(("source.backup.s3", s3), source::CA, files, open).await?;
+            let Some(lines) = lines else { return Ok(()) };
+            config += &format!("[{of}]\n{lines}");
+        }
+        files.insert(CONFIG, Some(config));
+        Ok(())
+    }
+}
