@@ -12,7 +12,7 @@
 //! [`cutover`] is section R. [`timelines`] has the forks of PostgreSQL's WAL, D15 to D17, and
 //! [`streams`] the names of its streams, D18. [`rest`] is section Q, [`permits`] section V,
 //! [`container`] is F1, F6 and F7 in a pod, and [`last_copy`] is B3b. [`witnesses`] is the hold of lease
-//! mode, K7 and K8, and [`rpo`] the hard RPO, H7 and H8. [`outside`] is section O.
+//! mode, K7 and K8, and [`rpo`] the hard RPO, H7 and H8. [`outside`] is section O, and [`sessions`] is Q6.
 
 pub mod certificate;
 pub mod container;
@@ -26,6 +26,7 @@ pub mod permits;
 pub mod rest;
 pub mod role_change;
 pub mod rpo;
+pub mod sessions;
 pub mod streams;
 #[cfg(test)]
 mod tests;

@@ -19,6 +19,7 @@ use crate::permits::{self, Permits};
 use crate::rest::{self, Outage, Rest};
 use crate::role_change::{self, Bounds, RoleChange, S1, S2};
 use crate::rpo::{self, Rpo};
+use crate::sessions::{self, Sessions};
 use crate::streams::{self, Streams};
 use crate::timelines::{self, Timelines};
 use crate::witnesses::{self, Witnesses};
@@ -265,6 +266,14 @@ fn a_late_answer_beside_a_broken_link_causes_a_failover_only_at_rest() {
     for (rests, outage) in [(true, Outage::LATE), (true, Outage::LONG), (false, Outage::LONG)] {
         let model = Rest { rests, outage, ..Rest::LAW };
         assert!(holds(model, &model) > 10_000);
+    }
+}
+
+#[test]
+fn reports_keep_the_session_of_a_standby_and_each_rule_for_that_is_needed() {
+    assert!(holds(Sessions::LAW, &Sessions::LAW) > 50);
+    for (rule, property) in sessions::Rule::ALL {
+        breaks(Sessions { off: Some(rule) }, &rule, property);
     }
 }
 
