@@ -40,7 +40,7 @@ use crate::store::wal::{Presence, Wal, WalOptions};
 use crate::store::writer::{Pause, RETRY_PAUSE, Writer};
 use crate::store::{LOG_DIR, SNAPSHOT_DIR};
 use crate::types::{Membership, Payload, Raft, SnapshotMeta, Types};
-use crate::{compaction, status, wire};
+use crate::{beats, compaction, status, wire};
 
 /// A running consensus node; clones share it.
 #[derive(Clone)]
@@ -74,9 +74,10 @@ fn engine_config(config: &ConsensusConfig) -> Result<openraft::Config, StartErro
     openraft::Config {
         cluster_name: "regent".into(),
         heartbeat_interval: timing.heartbeat_ms,
-        // A follower that has just answered gets no heartbeat, so an idle one gets every second one.
-        // The longest gap is 2.5 intervals. A follower campaigns after more than six.
-        heartbeat_min_interval: Some(timing.heartbeat_ms * 3 / 2),
+        // `beats` sends a heartbeat at each second interval, unless the follower has just answered. The
+        // longest gap is 2.5 intervals. A follower campaigns after more than six.
+        enable_heartbeat: false,
+        heartbeat_min_interval: Some(timing.heartbeat_ms / 2),
         election_timeout_min: timing.election_min_ms,
         election_timeout_max: timing.election_max_ms,
         // A node that was cut off comes back without a higher term that would unseat the leader.
@@ -103,6 +104,15 @@ fn engine_config(config: &ConsensusConfig) -> Result<openraft::Config, StartErro
     }
     .validate()
     .map_err(|e| StartError::Config(e.to_string()))
+}
+
+/// The instant from which all timers count, so that they share their wake-ups. Outside a simulation it is a
+/// whole second of the wall clock, as for the node's own duties and for the other nodes.
+fn origin(mode: RunMode) -> tokio::time::Instant {
+    let now = tokio::time::Instant::now();
+    let wall = std::time::UNIX_EPOCH.elapsed().ok().filter(|_| mode == RunMode::Threads);
+    let passed = Duration::from_nanos(wall.map_or(0, |wall| wall.subsec_nanos().into()));
+    now.checked_sub(passed).unwrap_or(now)
 }
 
 /// Opens the log and starts its driver. Without a log it makes one only where `presence` allows.
@@ -244,14 +254,14 @@ impl Consensus {
             reads,
         });
         status::publish(&inner, &status_tx);
-        // One task and one origin for both timers, so that they share their wake-ups.
-        let origin = tokio::time::Instant::now();
+        let origin = origin(inner.config.mode);
         let upkeep = futures::future::join(
             status::run(Arc::downgrade(&inner), status_tx, origin),
             compaction::run(Arc::downgrade(&inner), origin),
         );
         let tasks = vec![
             Rt::spawn(upkeep.map(drop)),
+            Rt::spawn(beats::run(Arc::downgrade(&inner), origin)),
             Rt::spawn(reads::run(Arc::downgrade(&inner), waiting)),
         ];
         *inner.tasks.lock() = tasks;

@@ -18,6 +18,7 @@
 #![allow(clippy::result_large_err)]
 
 pub mod api;
+mod beats;
 mod compaction;
 mod config;
 mod consensus;

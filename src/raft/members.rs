@@ -381,7 +381,7 @@ impl Inner {
         })
     }
 
-    fn voters(&self) -> BTreeSet<u64> {
+    pub(crate) fn voters(&self) -> BTreeSet<u64> {
         self.raft.server_metrics().borrow_watched().membership_config.voter_ids().collect()
     }
 

@@ -33,6 +33,42 @@ async fn three_nodes_elect_a_leader_and_end_with_equal_states() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn followers_that_see_the_end_of_the_leaders_process_elect_before_any_timeout() {
+    for (count, lags) in [(3, false), (3, true), (5, false)] {
+        let mut cluster = Cluster::of(count, plain).await;
+        let leader = cluster.leader().await;
+        let others: Vec<u64> = (1..=count).filter(|id| *id != leader).collect();
+        cluster.converge(cluster.write("before").await).await;
+        if lags {
+            // The follower whose turn is first lacks an entry, and cannot win.
+            cluster.isolate(others[0]);
+            cluster.write("last").await;
+        }
+        cluster.crash(leader, 1);
+        cluster.heal();
+        let began = tokio::time::Instant::now();
+        for node in others.iter().map(|id| cluster.node(*id)) {
+            tokio::spawn(async move { node.process_ended(NodeId(leader)).await });
+        }
+        until("a leader", || others.iter().any(|id| cluster.status(*id).is_leader)).await;
+        assert!(began.elapsed() < SECOND / 10, "{count} nodes: {:?}", began.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_that_takes_a_living_leader_for_dead_unseats_no_leader() {
+    let cluster = Cluster::of(3, plain).await;
+    let leader = cluster.leader().await;
+    cluster.converge(cluster.write("before").await).await;
+    let (term, other) = (cluster.status(leader).term, leader % 3 + 1);
+    assert!(!cluster.node(other).process_ended(NodeId(other % 3 + 1)).await, "a follower");
+    assert!(cluster.node(other).process_ended(NodeId(leader)).await);
+    tokio::time::sleep(5 * SECOND).await;
+    cluster.converge(cluster.write("after").await).await;
+    assert_eq!((cluster.leader().await, cluster.status(other).term), (leader, term));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_follower_refuses_a_write_and_a_read_with_the_leaders_address() {
     let cluster = Cluster::of(3, plain).await;
     let leader = cluster.leader().await;
