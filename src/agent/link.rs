@@ -104,7 +104,7 @@ pub async fn run(
             }
         }
         let Some((open, ttl)) = &mut session else { continue };
-        let mut refused = false;
+        let (mut refused, began) = (false, tokio::time::Instant::now());
         let ended = tokio::select! {
             ended = attach(&client, &speaker, open, *ttl, &heard) => ended,
             Ok(()) = cuts.changed() => Err("a drill cuts the agent off".to_owned().into()),
@@ -113,7 +113,10 @@ pub async fn run(
             refused = broke.refused;
             let _ = heard.send(Heard::Detached(broke.why)).await;
         }
-        tokio::time::sleep(pause_after(refused, &mut refusals)).await;
+        let pause = pause_after(refused, &mut refusals);
+        // A failover may wait for this agent. The pause only keeps failed attempts from spinning.
+        tokio::time::sleep_until(if refused { tokio::time::Instant::now() } else { began } + pause)
+            .await;
     }
 }
 

@@ -205,7 +205,9 @@ impl Status {
             if page.published != published {
                 self.unwritten.get_or_insert_with(Instant::now);
             }
-            if now.renewed_until.is_some() && now.renewed_until != page.renewed_until {
+            if now.renewed_until.is_some_and(|until| {
+                page.renewed_until.is_none_or(|before| before.is_before(until))
+            }) {
                 page.renewed_at_s = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
             }
             let seen = machine.local().seen.as_ref();

@@ -65,6 +65,27 @@ pub enum Change {
     Verifications(ServiceName, Verifications),
 }
 
+impl Change {
+    /// The service whose rows it touches. A partition is no row of a role.
+    pub fn service(&self) -> Option<&ServiceName> {
+        match self {
+            Self::Service(name, _)
+            | Self::Role(name, _)
+            | Self::Operation(name, _, _)
+            | Self::Drill(name, _)
+            | Self::Cutover(name, _)
+            | Self::Annex(name, _)
+            | Self::Verifications(name, _)
+            | Self::Upkeep(name, _) => Some(name),
+            Self::Pair(..)
+            | Self::Partition(..)
+            | Self::Election(..)
+            | Self::Cluster
+            | Self::Incarnation => None,
+        }
+    }
+}
+
 /// What a node's lease clocks must know (C2, C3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClockEffect {

@@ -273,6 +273,34 @@ impl Locality {
     }
 }
 
+impl Locality {
+    /// The smallest failure that is known to take both places.
+    pub fn shares(&self, other: &Self) -> Shared {
+        let is_same = |one: &str, other: &str| !one.is_empty() && one == other;
+        let may_be = |one: &str, other: &str| one.is_empty() || other.is_empty() || one == other;
+        if !may_be(&self.region, &other.region) || !may_be(&self.zone, &other.zone) {
+            Shared::Nothing
+        } else if is_same(&self.host, &other.host) {
+            Shared::Host
+        } else if is_same(&self.zone, &other.zone) {
+            Shared::Zone
+        } else {
+            Shared::Nothing
+        }
+    }
+}
+
+/// What two places have in common.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Shared {
+    /// No zone.
+    Nothing,
+    /// Their zone.
+    Zone,
+    /// Their host, and its zone if it has one.
+    Host,
+}
+
 impl fmt::Display for Locality {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}/{}", self.region, self.zone, self.host)

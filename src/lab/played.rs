@@ -67,6 +67,7 @@ impl Drop for Silent {
 pub async fn play(client: Client, service: ServiceName, one: Instance, shared: Arc<Shared>) {
     let (mut boot, mut seen) = (0, DirectiveNumber::default());
     let mut session: Option<Silent> = None;
+    client.go_near(&service).await;
     loop {
         shared.heard_again(&one.name).await;
         // What a session holds outlives a stream: a node that is gone takes nothing from it.
@@ -97,6 +98,7 @@ pub async fn play(client: Client, service: ServiceName, one: Instance, shared: A
             doubted: now,
         };
         life.run(&client, session).await;
+        shared.set_resting(&one.name, false);
         tokio::time::sleep(PAUSE).await;
     }
 }
@@ -220,7 +222,7 @@ impl Life<'_> {
         let idles = calm::idles(&told.directive.order) && !told.expected;
         let (tempo, awake) = (self.senses.tempo, if idles { Pace::Idle } else { Pace::Usual });
         let is_late = late.is_some_and(|late| !now.is_before(late));
-        hold.set_pace(if is_late { awake } else { tempo.pace(awake) });
+        hold.set_pace(if is_late { awake } else { tempo.pace_as_told(awake, told) });
         if let Some(seen) = report {
             if tempo != Tempo::Busy {
                 hold.send_along();

@@ -1,13 +1,14 @@
 //! The leader's duties for zones and regions: it carries out moves, keeps the survival goal of the voters,
 //! and hands over to a voter that is better placed.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use regent_core::authz::{Principal, Verb};
 use regent_core::decide::moves::Moves;
-use regent_core::decide::voters::{Seat, Voter, survive};
+use regent_core::decide::voters::{Seat, Stake, Voter, survive};
 use regent_core::id::NodeId;
 use regent_core::role::Phase;
 
@@ -16,6 +17,8 @@ use crate::context::NodeContext;
 
 /// Between two looks. No client waits for one.
 const LOOK: Duration = Duration::from_millis(250);
+/// The primaries beside each voter are counted at each of so many looks.
+const LOOKS_PER_COUNT: u64 = 20;
 
 impl NodeContext {
     /// The voters. Only the leader knows which of them are current.
@@ -70,9 +73,13 @@ impl NodeContext {
             self.leadership.other_than_term(None).await;
             let term = self.leadership.status().term;
             let look = async {
-                loop {
+                let mut stakes = BTreeMap::new();
+                for looks in 0_u64.. {
+                    if looks % LOOKS_PER_COUNT == 0 {
+                        stakes = self.stakes();
+                    }
                     self.step_moves(&mut moves, term).await;
-                    self.take_seat(&mut seat).await;
+                    self.take_seat(&mut seat, &stakes).await;
                     let before = std::mem::replace(&mut missed, self.misses_goal(None, None));
                     if let Some(why) = missed.as_ref().filter(|_| missed != before) {
                         tracing::warn!(
@@ -100,21 +107,40 @@ impl NodeContext {
         join_all(decision.commands.iter().map(|command| self.propose_as_cluster(command))).await;
     }
 
-    async fn take_seat(&self, seat: &mut Seat) {
+    /// None while a role change is open, also one that waits for an approval: a new leader would begin the
+    /// wait for a hold's end again.
+    fn stakes(&self) -> BTreeMap<NodeId, Stake> {
+        let (voters, state) = (self.placed_voters(), self.state.read());
+        let is_busy = state.roles().values().any(|role| role.fence.is_some())
+            || state.cutovers().values().any(|row| row.stops_writes())
+            || state.drills().values().any(|row| row.is_active());
+        if is_busy { BTreeMap::new() } else { Stake::of_all(&state, &voters) }
+    }
+
+    async fn take_seat(&self, seat: &mut Seat, stakes: &BTreeMap<NodeId, Stake>) {
         let (preferred, voters) = (&self.config.leader_regions, self.placed_voters());
         let next = {
-            let state = self.state.read();
-            let matters = !preferred.is_empty() || state.moves().values().any(|row| row.closes);
+            let (state, now) = (self.state.read(), self.clock.now());
+            let decide = |seat: &mut Seat, voters| {
+                seat.decide_with(voters, stakes, preferred, |place| state.is_closed(place), now)
+            };
             // Clients wait for these phases, and a change of the leader would make that longer.
             let is_urgent = |phase| matches!(phase, Phase::Drain | Phase::Fence | Phase::Promote);
-            let is_calm = matters
+            // The operations are read only if a voter is better placed.
+            let mut calm = *seat;
+            let next = decide(&mut calm, &voters);
+            let is_calm = calm.has_better()
                 && state.moves().values().all(|row| row.end.is_some())
                 && !state
                     .operations()
                     .values()
                     .any(|row| is_urgent(row.phase) && row.approval.is_none());
-            let voters = if is_calm { &voters[..] } else { &[] };
-            seat.decide(voters, preferred, |place| state.is_closed(place), self.clock.now())
+            if is_calm {
+                *seat = calm;
+                next
+            } else {
+                decide(seat, &[])
+            }
         };
         let Some((to, why)) = next else { return };
         // Recorded first: this duty ends with the term.

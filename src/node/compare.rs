@@ -6,8 +6,9 @@
 //! expiry. A node whose state hash a majority contradicts stops: all its later answers and votes
 //! would be wrong, and nothing would show it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -24,11 +25,14 @@ use tonic::Status;
 use crate::beat;
 use crate::context::NodeContext;
 use crate::disks::Disks;
+use crate::peers::Lane;
 
 /// Time between two comparisons.
 pub const INTERVAL: Duration = Duration::from_secs(1);
 /// A slower answer says little about a clock.
 const CALL_TIMEOUT: Duration = Duration::from_millis(800);
+/// A node that needs longer is missed. Agents that renew rarely then test their own node (Q6).
+const MISSED_AFTER: Duration = Duration::from_millis(300);
 /// Hashes of this many entries are remembered: more than a second's worth at full speed.
 const MAX_HASHES: usize = 32_768;
 
@@ -49,6 +53,9 @@ pub struct Comparison {
     candidate: Mutex<Option<Hashed>>,
     skew: Mutex<Skew>,
     levels: Mutex<BTreeMap<NodeId, u32>>,
+    /// The nodes whose last answer was late, or did not come.
+    missed: Mutex<BTreeSet<NodeId>>,
+    is_odd_round: AtomicBool,
     /// Which voters cannot write.
     pub disks: Arc<Disks>,
 }
@@ -146,7 +153,13 @@ impl NodeContext {
         self.comparison.skew.lock().set_peers(voters());
         self.comparison.levels.lock().retain(|id, _| others.iter().any(|(o, _, _)| o == id));
         let mine = *self.comparison.candidate.lock();
-        let asked = others.iter().map(|(id, address, _)| self.compare_with(*id, address, mine));
+        // Two followers use neither lane otherwise, and an election must not wait for a handshake.
+        let is_odd = self.comparison.is_odd_round.fetch_not(Ordering::Relaxed);
+        let asked = others.iter().map(|(id, address, _)| {
+            let is_unused = !status.is_leader && status.leader.is_some_and(|it| it != *id);
+            let lane = if is_odd && is_unused { Lane::Raft } else { Lane::Peer };
+            self.compare_with(*id, address, lane, mine)
+        });
         let answers = join_all(asked).await;
         *self.comparison.candidate.lock() = self.comparison.hashes.lock().back().copied();
         let voices: Vec<(NodeId, CompareResponse)> = others
@@ -172,9 +185,10 @@ impl NodeContext {
         &self,
         node: NodeId,
         address: &str,
+        lane: Lane,
         mine: Option<Hashed>,
     ) -> Option<CompareResponse> {
-        let mut client = self.peers.peer(node, address).ok()?;
+        let mut client = self.peers.peer_on(node, address, lane).ok()?;
         let sent = self.clock.now();
         let held = self.consensus.held();
         let message = CompareRequest {
@@ -189,7 +203,15 @@ impl NodeContext {
             held_last: held.last.0,
         };
         let call = client.compare(self.peers.request(message, CALL_TIMEOUT));
-        let answer = tokio::time::timeout(CALL_TIMEOUT, call).await.ok()?.ok()?.into_inner();
+        let mut call = std::pin::pin!(tokio::time::timeout(CALL_TIMEOUT, call));
+        let soon = tokio::time::timeout(MISSED_AFTER, &mut call).await;
+        if matches!(soon, Ok(Ok(Ok(_)))) {
+            self.comparison.missed.lock().remove(&node);
+        } else if self.comparison.missed.lock().insert(node) {
+            self.keeper.warn_agents();
+        }
+        let answer = if let Ok(answer) = soon { answer } else { call.await };
+        let answer = answer.ok()?.ok()?.into_inner();
         let received = self.clock.now();
         let peer = Reading { boottime_us: answer.boottime_us, raw_us: answer.raw_us };
         let exchange = Exchange { sent, received, peer, nonce: Nonce(answer.nonce) };

@@ -86,6 +86,8 @@ pub struct NodeContext {
     pub service_rows: Arc<ServiceRows>,
     /// What agents of this node see, on its way to the leader.
     pub relay: Arc<Relay>,
+    /// The agents that wait to attach.
+    pub arrivals: crate::agents::arrivals::Arrivals,
     /// The agents of this node that check settings.
     pub settings_checks: Arc<SettingsChecks>,
     /// What all agents see, while this node leads.

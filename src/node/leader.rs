@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use regent_core::authz::Principal;
 use regent_core::command::{ClusterCommand, Command, SessionCommand};
-use regent_core::decide::expiry::{REST_MS, View, may_rest};
+use regent_core::decide::expiry::{REST_MS, View, rests};
 use regent_core::id::{Incarnation, NodeId};
 use regent_core::reply::{Rejection, Reply};
 use regent_raft::api::ConsensusStatus;
@@ -80,7 +80,7 @@ impl NodeContext {
         let mut least_ttl_ms = self.clocks.least_ttl_ms();
         let is_quiet = {
             let (state, skew) = (self.state.read(), self.comparison.skew());
-            self.clocks.with(|clock, now| may_rest(&View { state: &state, term, skew, now }, clock))
+            self.clocks.with(|clock, now| rests(&View { state: &state, term, skew, now }, clock))
         };
         if is_quiet {
             tokio::select! {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use regent_core::id::NodeId;
+use regent_core::id::{Locality, NodeId};
 use regent_raft::api::ConsensusStatus;
 use regent_rpc::convert::status::{self, Leader};
 use tokio::sync::watch;
@@ -52,6 +52,12 @@ impl Leadership {
     /// A receiver of every change.
     pub fn watch(&self) -> watch::Receiver<ConsensusStatus> {
         self.status.clone()
+    }
+
+    /// Where this node is, if it is a member.
+    pub fn own_place(&self) -> Option<Locality> {
+        let status = self.status.borrow();
+        Some(status.members.iter().find(|(id, ..)| *id == self.node)?.1.locality.clone())
     }
 
     /// This node.

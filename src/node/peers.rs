@@ -124,7 +124,17 @@ impl Peers {
         to: NodeId,
         address: &str,
     ) -> Result<PeerServiceClient<Channel>, BadAddress> {
-        Ok(PeerServiceClient::new(self.channel(to, address, Lane::Peer)?)
+        self.peer_on(to, address, Lane::Peer)
+    }
+
+    /// The same over the connection of a lane.
+    pub(crate) fn peer_on(
+        &self,
+        to: NodeId,
+        address: &str,
+        lane: Lane,
+    ) -> Result<PeerServiceClient<Channel>, BadAddress> {
+        Ok(PeerServiceClient::new(self.channel(to, address, lane)?)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES))
     }

@@ -13,7 +13,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use regent_core::command::{Command, RoleCommand, Scope};
 use regent_core::decide::Roles;
-use regent_core::decide::roles::View;
+use regent_core::decide::roles::{Touched, View};
 use regent_core::id::ServiceName;
 use regent_core::reply::Reply;
 use tokio::time::{Instant, timeout_at};
@@ -92,12 +92,13 @@ impl NodeContext {
     }
 
     async fn lead_roles(self: Arc<Self>, term: u64, roles: &mut Roles) {
-        let mut under_way = UnderWay::default();
+        let (mut under_way, mut was_idle) = (UnderWay::default(), false);
         loop {
             // No agent of any service was ever started: nothing can be due.
             let count = self.state.read().roles().len();
             let idle = count == 0 && under_way.busy.is_empty();
-            if !idle {
+            // The last service may have gone since the last look.
+            if !std::mem::replace(&mut was_idle, idle) || !idle {
                 let began = Instant::now();
                 let commands = self.look(roles, Some(term));
                 self.begin(&mut under_way, commands);
@@ -108,10 +109,7 @@ impl NodeContext {
             }
             let rest = Duration::from_micros(roles.next_look(self.clock.now()).0);
             tokio::select! {
-                () = self.service_rows.roles_changed() => {
-                    let state = self.state.read();
-                    self.reports.keep_only(|service| state.services().contains_key(service));
-                }
+                () = self.service_rows.roles_changed() => {}
                 () = self.observations.changed(), if !idle => {}
                 Some((service, well)) = under_way.work.next() => under_way.done(service, well),
                 () = tokio::time::sleep(rest.max(LOOK)), if !idle => {}
@@ -127,12 +125,20 @@ impl NodeContext {
             let state = self.state.read();
             let facts = self.observations.facts();
             let (skew, now) = (self.comparison.skew(), self.clock.now());
-            roles.decide(&View { state: &state, facts: &facts, term, skew, now, wall })
+            let (touched, exists) = (self.service_rows.take_touched(), state.services());
+            let is_gone = |name| !exists.contains_key::<ServiceName>(name);
+            if !matches!(&touched, Touched::Only(names) if !names.iter().any(is_gone)) {
+                self.reports.keep_only(|service| exists.contains_key(service));
+            }
+            roles.decide_after(
+                &View { state: &state, facts: &facts, term, skew, now, wall },
+                touched,
+            )
         };
         if !decision.calls.is_empty() {
             self.call_agents(&decision.calls);
         }
-        self.reports.count(roles.verdicts());
+        self.reports.set_verdicts(roles.verdict_counts().collect());
         for line in self.reports.take(decision.report, wall) {
             tracing::info!(acted = line.acted, "{line}");
         }

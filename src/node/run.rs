@@ -510,6 +510,7 @@ async fn assemble(
         hub,
         service_rows,
         relay: Arc::new(Relay::default()),
+        arrivals: Default::default(),
         settings_checks: Arc::default(),
         observations,
         routes,

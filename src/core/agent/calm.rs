@@ -4,11 +4,12 @@
 //!   beat               0         290       580       870       1160 ms
 //!   calm, any role     report    report    report    report    report
 //!   resting primary    report              report              report     each with a renewal
-//!   resting standby    report                                  report     each with a renewal
+//!   resting standby    report                                  report     each eighth with a renewal
 //!                      ping      ping      ping      ping      ping       to the primary's server
 //! ```
 //! A resting agent reports news and doubts at once. So the leader may take its silence for "no change".
 
+use super::messages::Instruction;
 use crate::lease::holder::Pace;
 use crate::role::Order;
 use crate::time::Micros;
@@ -25,6 +26,8 @@ pub const BEAT: Micros = Micros::from_ms(290);
 pub const PRIMARY_REST: Micros = Micros(2 * BEAT.0);
 /// Between two reports of a resting standby.
 pub const STANDBY_REST: Micros = Micros(4 * BEAT.0);
+/// Q6: between two renewals of a resting standby whose reports keep its session.
+pub const STANDBY_RENEWS: Micros = Micros(8 * STANDBY_REST.0);
 /// Between two test commits, and between two logins, of a resting primary: 27,100 of each a day.
 pub const TEST_EVERY: Micros = Micros(11 * BEAT.0);
 /// A report and its renewal wait so long for a query of the server that is late.
@@ -97,6 +100,15 @@ impl Tempo {
                 Pace::Seldom(every.saturating_add(GRACE))
             }
             _ => awake,
+        }
+    }
+
+    /// The same, with as few renewals and comparisons of clocks as the instruction allows.
+    pub fn pace_as_told(self, awake: Pace, told: &Instruction) -> Pace {
+        match self.pace(awake) {
+            Pace::Seldom(wait) if told.renews_rarely => Pace::Rare(wait),
+            Pace::Seldom(wait) if told.compares_rarely => Pace::Unproving(wait),
+            pace => pace,
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::state::role::row::{Operation, ServiceRole};
 use crate::state::service::Service;
 use crate::state::upkeep::Upkeep;
 use crate::state::verification::Verifications;
-use crate::state::version::{ANNEX_LEVEL, PERMITS_LEVEL, REST_LEVEL};
+use crate::state::version::{ANNEX_LEVEL, PERMITS_LEVEL, RARE_LEVEL, REST_LEVEL};
 use crate::time::Micros;
 use crate::timing::{Timing, TtlAsk};
 use crate::verify::VerifyOrder;
@@ -143,6 +143,7 @@ pub fn instruction(
     let names = annex.as_ref().map(|annex| annex.stream_names(rows.at.0, &service.spec, role));
     let is_permitted =
         |id| upkeep.and_then(|row| row.permit.as_ref()).is_some_and(|it| it.id == id);
+    let rest = rest(rows, &service.spec, role, holds);
     Some(Instruction {
         cutover: cutover.map(|row| CutoverOrder {
             history: annex.as_ref().and_then(|it| it.history_of(row.id)),
@@ -176,7 +177,9 @@ pub fn instruction(
         site: rows.site.clone(),
         verify: verify_order(rows, &service.spec.name, role).filter(|_| holds),
         differs: difference(rows, &service.spec.name, instance, holds),
-        rest_ms: rest(rows, &service.spec, role, holds).map_or(0, Micros::as_ms),
+        rest_ms: rest.map_or(0, Micros::as_ms),
+        renews_rarely: rest == Some(STANDBY_REST) && rows.feature_level >= RARE_LEVEL,
+        compares_rarely: rest == Some(PRIMARY_REST) && !role.lapse_may_count(&service.spec),
         fault: rows
             .drill
             .as_ref()

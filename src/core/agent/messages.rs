@@ -104,6 +104,10 @@ pub struct Instruction {
     pub differs: Option<String>,
     /// Q1: the time between two reports while the agent rests; 0: it must not rest.
     pub rest_ms: u64,
+    /// Q6: the reports of this standby keep its session while it rests.
+    pub renews_rarely: bool,
+    /// Q7: no lapse of this primary's lease can come to count as a proof.
+    pub compares_rarely: bool,
     /// A failover to another region has lifted the hard RPO, until a renewal promises it again (H7).
     pub is_rpo_lifted: bool,
     /// A drill keeps this instance down (V4).
@@ -168,5 +172,26 @@ impl Instruction {
         self.spec.instances.iter().filter(move |one| {
             one.name != *me && [self.holder.as_ref(), upstream].contains(&Some(&one.name))
         })
+    }
+
+    /// The instances that `me` is likely to follow next: under a fence the first two of the primary's region
+    /// that may be promoted, and otherwise the primary.
+    pub fn next_upstreams(&self, me: &InstanceName) -> impl Iterator<Item = &InstanceName> {
+        let holder = self.holder.as_ref().filter(|holder| *holder != me && !self.expected);
+        let is_next = |one: &&InstanceSpec| {
+            holder.is_some_and(|holder| match self.fence {
+                Some(_) => {
+                    one.name != *holder
+                        && self.spec.is_near(holder, &one.name)
+                        && self.spec.may_lead(one)
+                }
+                None => one.name == *holder,
+            })
+        };
+        let mut next = Vec::from_iter(
+            self.spec.instances.iter().filter(|one| one.name != *me).filter(is_next),
+        );
+        next.sort_by_key(|one| std::cmp::Reverse(one.priority));
+        next.into_iter().take(2).map(|one| &one.name)
     }
 }

@@ -18,15 +18,18 @@
 use std::collections::BTreeMap;
 
 use super::Decision;
+use super::facts::Fact;
+use crate::agent::calm::STANDBY_REST;
 use crate::command::{ClusterCommand, Command, Lapsed, SessionCommand, UnusedGrant};
 use crate::effect::{Applied, Change};
-use crate::id::{ElectionName, Epoch, SessionId};
+use crate::id::{ElectionName, Epoch, InstanceName, Revision, ServiceName, SessionId};
 use crate::lease::NodeClock;
 use crate::lease::skew::SkewVerdict;
 use crate::limits::GRANT_TIMEOUT_MS;
 use crate::mutant::{Mutant, leaves_out};
 use crate::state::State;
 use crate::state::session::Session;
+use crate::state::version::RARE_LEVEL;
 use crate::time::{Micros, Reading};
 
 /// Sessions in one entry: with a few leases each this applies in a few milliseconds; the death of
@@ -41,20 +44,42 @@ const LOOK_EVERY: Micros = Micros::from_ms(100);
 /// Names in one line of the report.
 const MAX_NAMED: usize = 5;
 
-/// Finding out whether ticks may be skipped reads each session. With more sessions, ticks are cheaper.
-const MAX_SESSIONS_AT_REST: usize = 256;
 /// The time for which [`may_rest`] looks ahead.
 pub const REST_MS: u64 = 500;
 const _: () = assert!(REST_MS <= GRANT_TIMEOUT_MS, "a new grant must not time out during a rest");
 
 /// Whether nothing can become due within [`REST_MS`], unless a session with a shorter ttl is opened.
 pub fn may_rest(view: &View<'_>, clock: &NodeClock) -> bool {
-    let (state, end) = (view.state, view.now.plus(Micros::from_ms(REST_MS)));
+    rests(view, &mut clock.clone())
+}
+
+/// The same without a copy of the clocks, whose queue it brings up to date.
+pub fn rests(view: &View<'_>, clock: &mut NodeClock) -> bool {
     view.skew == SkewVerdict::Agrees
-        && state.grants_held_ms() == 0
-        && state.unconfirmed().is_empty()
-        && state.sessions().len() <= MAX_SESSIONS_AT_REST
-        && !state.sessions().keys().any(|session| clock.may_expire(*session, end))
+        && view.state.grants_held_ms() == 0
+        && view.state.unconfirmed().is_empty()
+        && !clock.is_due_by(view.now.plus(Micros::from_ms(REST_MS)))
+}
+
+/// Q6: the report of a resting standby keeps its session as a renewal would.
+pub fn reported(
+    state: &State,
+    clock: &mut NodeClock,
+    of: (&ServiceName, &InstanceName),
+    fact: &Fact,
+) {
+    if fact.observation.rest_ms == STANDBY_REST.as_ms()
+        && let Some(row) = state.roles().get(of.0).and_then(|role| role.instances.get(of.1))
+    {
+        keep(state, clock, row.session, fact.heard);
+    }
+}
+
+/// Only renewals keep a session that may act on a grant.
+fn keep(state: &State, clock: &mut NodeClock, session: SessionId, at: Reading) {
+    if state.sessions().get(&session).is_some_and(|row| row.known_grant == Revision(0)) {
+        clock.keep(session, at);
+    }
 }
 
 /// What the leader sees at one tick.
@@ -124,6 +149,11 @@ impl Expiry {
             self.term = Some(term);
             self.pending.clear();
             self.looked = None;
+            // Q6: the reports that have kept these sessions went to another leader.
+            let roles = view.state.roles().values().filter(|_| view.state.level() >= RARE_LEVEL);
+            for row in roles.flat_map(|role| role.instances.values()) {
+                keep(view.state, clock, row.session, view.now);
+            }
             let (sessions, grants) = (clock.session_count(), view.state.unconfirmed().len());
             decision.say(
                 false,

@@ -29,6 +29,8 @@ pub struct Facts {
     routers: BTreeMap<ServiceName, Routers>,
     /// How often something new was heard, of any service.
     news: u64,
+    /// Each service, by the count at its last news.
+    newest: BTreeMap<u64, ServiceName>,
 }
 
 /// What is known of one service.
@@ -128,8 +130,7 @@ impl Facts {
             }
         };
         if is_news {
-            self.news += 1;
-            known.news = self.news;
+            self.note_news(service);
         }
     }
 
@@ -146,9 +147,26 @@ impl Facts {
         let Some(known) = self.rows.get_mut(service) else { return };
         if let Some(fact) = known.instances.get_mut(instance).filter(|fact| fact.lost.is_none()) {
             fact.lost = Some(now);
-            self.news += 1;
-            known.news = self.news;
+            self.note_news(service);
         }
+    }
+
+    fn note_news(&mut self, service: &ServiceName) {
+        let Some(known) = self.rows.get_mut(service) else { return };
+        self.news += 1;
+        let name = self.newest.remove(&std::mem::replace(&mut known.news, self.news));
+        self.newest.insert(self.news, name.unwrap_or_else(|| service.clone()));
+    }
+
+    /// The services with news since [`Self::news`] was `count`.
+    pub(super) fn with_news_since(&self, count: u64) -> impl Iterator<Item = &ServiceName> {
+        self.newest.range(count.saturating_add(1)..).map(|(_, name)| name)
+    }
+
+    /// Whether another instance reports that the host of this one refuses its connections.
+    pub fn is_refused(&self, service: &ServiceName, instance: &InstanceName, now: Reading) -> bool {
+        let fresh = self.all_of(service).filter(|fact| is_fresh(fact, now));
+        fresh.flat_map(|it| &it.observation.sights).any(|it| it.instance == *instance && it.refused)
     }
 
     /// Rises with each word that changes more than positions and ages.
@@ -189,12 +207,15 @@ impl Facts {
     /// Another node leads: what is known here is forgotten.
     pub fn clear(&mut self) {
         self.rows.clear();
+        self.newest.clear();
         self.routers.clear();
     }
 
     /// A service is gone.
     pub fn forget(&mut self, service: &ServiceName) {
-        self.rows.remove(service);
+        if let Some(known) = self.rows.remove(service) {
+            self.newest.remove(&known.news);
+        }
         self.routers.remove(service);
     }
 }

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::id::{Locality, NodeId};
+use super::roles::heir;
+use crate::id::{Locality, NodeId, Shared};
 use crate::mutant::{Mutant, leaves_out};
 use crate::spec::Survive;
+use crate::state::State;
 use crate::time::{Micros, Reading};
 
 /// A preferred voter takes over after it has been up to date for this long, without a role change.
@@ -60,6 +62,48 @@ pub fn survive<'a>(
     }
 }
 
+/// How many services would need a failover if the host or the zone of a voter failed. An election would
+/// delay each of them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Stake {
+    /// The primaries on its host.
+    pub host: usize,
+    /// The primaries in its zone.
+    pub zone: usize,
+    /// The standbys there that a failover would promote. They only choose among equals.
+    pub heirs: usize,
+}
+
+impl Stake {
+    /// The stake of each voter.
+    pub fn of_all(state: &State, voters: &[Voter]) -> BTreeMap<NodeId, Self> {
+        let mut all = BTreeMap::<_, Self>::new();
+        for (name, role) in state.roles() {
+            let Some(spec) = state.services().get(name).map(|row| &row.spec) else { continue };
+            let Some(primary) = role.holder.as_ref().and_then(|it| spec.instance(it)) else {
+                continue;
+            };
+            let heir = heir(spec, role);
+            for Voter { node, place, .. } in voters {
+                let (stake, shared) =
+                    (all.entry(*node).or_default(), place.shares(&primary.locality));
+                stake.host += usize::from(shared == Shared::Host);
+                stake.zone += usize::from(shared >= Shared::Zone);
+                stake.heirs +=
+                    usize::from(heir.is_some_and(|it| place.shares(&it.locality) >= Shared::Zone));
+            }
+        }
+        all
+    }
+
+    /// Whether it is at most half of `other`. In a fleet a smaller difference comes and goes with each
+    /// switchover.
+    fn is_far_below(self, other: Self) -> bool {
+        let halves = |own: usize, others: usize| others > 0 && 2 * own <= others;
+        halves(self.host, other.host) || self.host <= other.host && halves(self.zone, other.zone)
+    }
+}
+
 /// When the leader hands over by itself.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Seat {
@@ -69,6 +113,11 @@ pub struct Seat {
 }
 
 impl Seat {
+    /// Whether the last decision has found a voter that is better placed.
+    pub fn has_better(&self) -> bool {
+        self.better.is_some()
+    }
+
     /// The voter to hand over to now, and why. `voters` is empty while this node does not lead, or a role
     /// change needs it. `preferred` has regions, the best first.
     pub fn decide(
@@ -78,22 +127,45 @@ impl Seat {
         is_closed: impl Fn(&Locality) -> bool,
         now: Reading,
     ) -> Option<(NodeId, &'static str)> {
+        self.decide_with(voters, &BTreeMap::new(), preferred, is_closed, now)
+    }
+
+    /// The same, and the leader also leaves primaries for a voter of its own region. It does that only while
+    /// all voters are current: without a spare one, the loss of any voter ends all failovers.
+    pub fn decide_with(
+        &mut self,
+        voters: &[Voter],
+        stakes: &BTreeMap<NodeId, Stake>,
+        preferred: &[String],
+        is_closed: impl Fn(&Locality) -> bool,
+        now: Reading,
+    ) -> Option<(NodeId, &'static str)> {
         let before = self.better.take();
         let rank = |one: &Voter| {
             let rank = preferred.iter().position(|region| *region == one.place.region);
             (is_closed(&one.place), rank.unwrap_or(usize::MAX))
         };
+        let stake = |one: &Voter| stakes.get(&one.node).copied().unwrap_or_default();
         let leader = voters.iter().find(|one| one.leads)?;
-        let better = voters
-            .iter()
-            .filter(|one| one.is_current && !is_closed(&one.place) && rank(one) < rank(leader));
-        let best = better.min_by_key(|one| (rank(one), one.node))?.node;
+        let is_apart = |one: &Voter| {
+            one.place.region == leader.place.region
+                && stake(one).is_far_below(stake(leader))
+                && voters.iter().all(|it| it.leads || it.is_current)
+        };
+        let better = voters.iter().filter(|one| {
+            one.is_current && !is_closed(&one.place) && (rank(one) < rank(leader) || is_apart(one))
+        });
+        let best = better.min_by_key(|one| (rank(one), stake(one), one.node))?;
+        let (calm, again, why) = if is_closed(&leader.place) {
+            (CALM_TO_LEAVE, LEAVE_AGAIN_AFTER, "the leader's area is evacuated")
+        } else if rank(best) < rank(leader) {
+            (CALM, AGAIN_AFTER, "leader_regions prefers another region")
+        } else {
+            (CALM, AGAIN_AFTER, "the leader shares a host or a zone with primaries")
+        };
+        let best = best.node;
         let since = before.filter(|(node, _)| *node == best).map_or(now, |(_, since)| since);
         self.better = Some((best, since));
-        let (calm, again, why) = match is_closed(&leader.place) {
-            true => (CALM_TO_LEAVE, LEAVE_AGAIN_AFTER, "the leader's area is evacuated"),
-            false => (CALM, AGAIN_AFTER, "leader_regions prefers another region"),
-        };
         let is_calm = now.since(since) >= calm || leaves_out(Mutant::SeatAfterCalm);
         if !is_calm || self.handed_over.is_some_and(|at| now.since(at) < again) {
             return None;
@@ -144,5 +216,39 @@ pub(super) mod tests {
         assert_eq!([at(2_000, &all, "eu"), at(3_000, &all, "eu")], [None; 2]);
         let home = voters("eu us ap");
         assert_eq!([at(3_001, &home, "eu"), at(3_002, &home, "eu")], [None, Some(2)]);
+    }
+
+    /// Where the first voter hands over to, if each has these primaries on its host and in its zone.
+    fn leaves(voters: &[Voter], counts: [(usize, usize); 3], preferred: &str) -> Option<u64> {
+        let stake =
+            |(id, (host, zone))| (NodeId(id), Stake { host, zone, heirs: usize::from(id == 2) });
+        let (mut seat, stakes) = (Seat::default(), (1..).zip(counts).map(stake).collect());
+        let mut at = |s: u64| {
+            let now = Reading::at_us(s * 1_000_000);
+            seat.decide_with(voters, &stakes, &[preferred.to_owned()], |_| false, now)
+        };
+        assert_eq!([at(0), at(29)], [None; 2]);
+        at(30).map(|(node, _)| node.0)
+    }
+
+    #[test]
+    fn the_leader_leaves_primaries_for_a_voter_of_its_region_that_has_at_most_half_of_them() {
+        let (near, one) = (voters("eu eu eu"), [(1, 1), (0, 0), (0, 0)]);
+        assert_eq!(leaves(&near, one, ""), Some(3), "the second one is beside the heir");
+        assert_eq!(
+            leaves(&near, [(1, 1), (0, 1), (1, 1)], ""),
+            Some(2),
+            "another host of the zone"
+        );
+        assert_eq!(leaves(&near, [(0, 1), (0, 0), (0, 1)], ""), Some(2));
+        assert_eq!(leaves(&near, [(0, 4), (1, 1), (0, 3)], ""), None, "a host fails more often");
+        assert_eq!(leaves(&near, [(0, 0); 3], ""), None);
+        assert_eq!(leaves(&near, [(340, 340), (330, 330), (171, 171)], ""), None);
+        assert_eq!(leaves(&voters("eu us ap"), one, ""), None);
+        assert_eq!(leaves(&voters("eu eu us"), one, "eu"), Some(2));
+        assert_eq!(leaves(&voters("us eu eu"), [(0, 0), (1, 1), (0, 0)], "eu"), Some(3));
+        let mut short = near.clone();
+        short[1].is_current = false;
+        assert_eq!(leaves(&short, one, ""), None);
     }
 }

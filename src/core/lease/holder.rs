@@ -12,6 +12,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use super::Rules;
+use crate::agent::calm::{GRACE, STANDBY_RENEWS};
 use crate::command::Renewal;
 use crate::id::{Epoch, Nonce, RenewalNumber, Revision, SessionId};
 use crate::mutant::{Mutant, leaves_out};
@@ -95,6 +96,11 @@ pub enum Pace {
     Idle,
     /// With each report of a resting agent, and after this long at the latest.
     Seldom(Micros),
+    /// The same, for a holder whose lapse cannot come to prove anything. It compares its clock rarely (Q7).
+    Unproving(Micros),
+    /// For a standby whose reports keep its session (Q6). It renews as at [`Pace::Seldom`] until its newest
+    /// renewal is acknowledged, and then after [`STANDBY_RENEWS`].
+    Rare(Micros),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -132,6 +138,10 @@ pub struct HolderClock {
     /// The next renewal does not wait at all.
     is_due: bool,
     pace: Pace,
+    /// The newest renewal was acknowledged at [`Pace::Rare`], and no node has warned since.
+    is_settled: bool,
+    /// Until when the holder takes it that its reports keep the session. No right rests on this.
+    kept_until: Option<Reading>,
     void: Option<VoidReason>,
 }
 
@@ -159,6 +169,8 @@ impl HolderClock {
             hurry: true,
             is_due: false,
             pace: Pace::Usual,
+            is_settled: false,
+            kept_until: None,
             void: None,
         }
     }
@@ -178,7 +190,9 @@ impl HolderClock {
         }
         self.sent.push_back(sent);
         self.last_sent = Some(now);
-        (self.hurry, self.is_due) = (false, false);
+        (self.hurry, self.is_due, self.is_settled) = (false, false, false);
+        let answered_by = now.plus(Micros(self.length.0 / 2));
+        self.kept_until = self.kept_until.map(|until| until.earlier(answered_by));
         Renewal {
             session: self.of.session,
             nonce: self.of.nonce,
@@ -201,13 +215,16 @@ impl HolderClock {
             _ if self.hurry => Micros(interval.0 / 8),
             Pace::Soon => Micros(interval.0 / 8),
             Pace::Idle => Micros(interval.0 * 9 / 4),
-            Pace::Seldom(wait) => wait.min(Micros::from_ms(self.of.ttl_ms / 2)),
+            Pace::Rare(_) if self.is_settled => STANDBY_RENEWS.saturating_add(GRACE),
+            Pace::Seldom(wait) | Pace::Unproving(wait) | Pace::Rare(wait) => {
+                wait.min(Micros::from_ms(self.of.ttl_ms / 2))
+            }
             Pace::Usual | Pace::Rest(_) => interval,
         };
         let due = self.last_sent.map_or(self.latest, |at| at.plus(wait));
         match self.pace {
             Pace::Rest(until) => Some(until.later(due)),
-            Pace::Usual | Pace::Soon | Pace::Idle | Pace::Seldom(_) => Some(due),
+            _ => Some(due),
         }
     }
 
@@ -219,7 +236,8 @@ impl HolderClock {
     /// due at once, so that both share a packet. At [`Pace::Seldom`] each one does. Returns whether it did.
     pub fn send_along(&mut self, now: Reading) -> bool {
         let soon = now.plus(Micros(self.interval().0 / 2));
-        let goes = self.due_at().is_some_and(|due| self.is_seldom() || due.is_before(soon));
+        let with_each = self.is_seldom() && !self.is_settled;
+        let goes = self.due_at().is_some_and(|due| with_each || due.is_before(soon));
         self.is_due |= goes;
         goes
     }
@@ -229,14 +247,32 @@ impl HolderClock {
         self.pace == Pace::Idle
     }
 
-    /// Whether it renews at [`Pace::Seldom`].
+    /// Whether it renews at a pace of a resting agent.
     pub fn is_seldom(&self) -> bool {
-        matches!(self.pace, Pace::Seldom(_))
+        matches!(self.pace, Pace::Seldom(_) | Pace::Unproving(_) | Pace::Rare(_))
+    }
+
+    /// The pace in force.
+    pub fn pace(&self) -> Pace {
+        self.pace
     }
 
     /// Renews at this pace from now on. Returns whether that is another one.
     pub fn set_pace(&mut self, pace: Pace) -> bool {
-        std::mem::replace(&mut self.pace, pace) != pace
+        let is_other = std::mem::replace(&mut self.pace, pace) != pace;
+        self.is_settled &= !is_other;
+        is_other
+    }
+
+    /// A node misses another one, which may be the node that takes the reports. Only a renewal shows that.
+    pub fn warned(&mut self) {
+        self.is_settled = false;
+    }
+
+    /// Until when the holder takes it that the nodes hear it. It gives no right: see [`Self::valid_until`].
+    pub fn heard_until(&self) -> Option<Reading> {
+        let kept = self.kept_until.filter(|_| self.void.is_none());
+        [self.valid_until(), kept].into_iter().flatten().reduce(Reading::later)
     }
 
     /// Until when the lease would last by a renewal that is sent at `now`.
@@ -285,6 +321,12 @@ impl HolderClock {
         if self.void.is_some() || now.since(sent.at) >= self.length {
             return false;
         }
+        // A former primary keeps its session, which no report keeps once it has named a grant.
+        let is_kept = matches!(self.pace, Pace::Rare(_)) && self.known_grant == Revision(0);
+        if is_kept && number == self.last_number {
+            self.is_settled = true;
+            self.kept_until = Some(sent.at.plus(STANDBY_RENEWS).plus(self.length));
+        }
         let rises = self.base.is_none_or(|base| {
             sent.at.boottime_us >= base.at.boottime_us && sent.at.raw_us >= base.at.raw_us
         });
@@ -306,7 +348,7 @@ impl HolderClock {
 
     fn granted_revision(&mut self, grant: Revision) {
         if grant > self.known_grant {
-            self.known_grant = grant;
+            (self.known_grant, self.is_settled, self.kept_until) = (grant, false, None);
             self.is_due = true;
         }
     }

@@ -344,3 +344,31 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_resting_standby_renews_rarely_only_while_its_newest_renewal_is_acknowledged() {
+    let mut clock = clock();
+    clock.set_pace(Pace::Rare(Micros::from_ms(1_220)));
+    clock.next(at(0));
+    assert_eq!(clock.due_at(), Some(at(1_220)));
+    clock.answered(RenewalNumber(1), extended(1, 0), at(100));
+    assert_eq!(clock.due_at(), Some(at(9_340)));
+    assert!(!clock.send_along(at(1_160)));
+    assert_eq!(clock.valid_until(), Some(at(LENGTH_MS)), "no right rests on the reports");
+    assert_eq!(clock.heard_until(), Some(at(9_280 + LENGTH_MS)));
+
+    clock.warned();
+    assert_eq!(clock.due_at(), Some(at(1_220)));
+    clock.next(at(2_000));
+    assert_eq!(clock.heard_until(), Some(at(LENGTH_MS)), "the renewal has no answer");
+    assert!(clock.send_along(at(2_100)));
+}
+
+#[test]
+fn a_former_primary_renews_with_each_report() {
+    let mut clock = holding();
+    clock.set_pace(Pace::Rare(Micros::from_ms(1_220)));
+    clock.next(at(2_000));
+    clock.answered(RenewalNumber(3), extended(3, 50), at(2_100));
+    assert_eq!((clock.due_at(), clock.heard_until()), (Some(at(3_220)), clock.valid_until()));
+}

@@ -42,6 +42,16 @@ struct Clock {
     applied: Reading,
     /// q of C3 for that renewal.
     believed_from: Option<Reading>,
+    /// The newest report that keeps the session (Q6). It only ever delays an expiry.
+    kept: Option<Reading>,
+}
+
+impl Clock {
+    /// The time that counts for an expiry.
+    fn passed(&self, now: Reading) -> Micros {
+        let renewed = since_shorter(now, self.applied);
+        self.kept.map_or(renewed, |kept| renewed.min(since_shorter(now, kept)))
+    }
 }
 
 /// A read index round: when it was asked, and what it was answered.
@@ -98,7 +108,7 @@ impl NodeClock {
         self.looks.clear();
         self.waits_since = None;
         for (session, ttl_ms) in sessions {
-            self.open(session, Clock { ttl_ms, applied: now, believed_from: None });
+            self.open(session, Clock { ttl_ms, applied: now, believed_from: None, kept: None });
         }
     }
 
@@ -138,7 +148,10 @@ impl NodeClock {
                         clock.applied = now;
                         clock.believed_from = believed_from;
                     } else if let Some(ttl_ms) = ttl_ms_of(session) {
-                        self.open(session, Clock { ttl_ms, applied: now, believed_from });
+                        self.open(
+                            session,
+                            Clock { ttl_ms, applied: now, believed_from, kept: None },
+                        );
                     }
                 }
                 ClockEffect::Ended(session) => self.end(session),
@@ -230,7 +243,31 @@ impl NodeClock {
     pub fn may_expire(&self, session: SessionId, now: Reading) -> bool {
         self.sessions
             .get(&session)
-            .is_some_and(|clock| since_shorter(now, clock.applied) >= self.rules.long(clock.ttl_ms))
+            .is_some_and(|clock| clock.passed(now) >= self.rules.long(clock.ttl_ms))
+    }
+
+    /// Q6: `session` does not expire within its ttl from `at`. Belief (C3) does not change.
+    pub fn keep(&mut self, session: SessionId, at: Reading) {
+        if let Some(clock) = self.sessions.get_mut(&session) {
+            clock.kept = Some(clock.kept.map_or(at, |before| before.later(at)));
+        }
+    }
+
+    /// Whether a session may be due by `end`. It reads only those whose look is planned by then.
+    pub fn is_due_by(&mut self, end: Reading) -> bool {
+        for _ in 0..MAX_LOOKS {
+            let first = self.looks.peek().filter(|first| first.0.0 <= end.boottime_us);
+            let Some(&Reverse((_, session))) = first else { return false };
+            if self.may_expire(session, end) {
+                return true;
+            }
+            self.looks.pop();
+            if let Some(clock) = self.sessions.get(&session) {
+                let left = self.rules.long(clock.ttl_ms).saturating_sub(clock.passed(end));
+                self.look_at(session, end.plus(left));
+            }
+        }
+        true
     }
 
     /// Whether a lease of `ttl_ms` that began with the newest renewal of `session` has run out by now,
@@ -268,7 +305,7 @@ impl NodeClock {
             }
             self.looks.pop();
             let Some(clock) = self.sessions.get(&session).copied() else { continue };
-            let passed = since_shorter(now, clock.applied);
+            let passed = clock.passed(now);
             let length = self.rules.long(clock.ttl_ms);
             let again = if passed >= length {
                 due.push(session);

@@ -152,6 +152,9 @@ pub const PERMITS_LEVEL: u32 = 19;
 /// mode, and a drill may have a schedule or lose an area.
 pub const RECOVERY_LEVEL: u32 = 19;
 
+/// The level from which each leader lets the reports of a resting standby keep its session (Q6).
+pub const RARE_LEVEL: u32 = 19;
+
 /// This binary is too old for the cluster's level; it must stop before it misreads an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(

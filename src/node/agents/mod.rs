@@ -11,6 +11,7 @@
 //! the applied state, and what it sees goes into the leader's memory. A node that is behind tells an
 //! old directive; the agent refuses whatever is below what it has obeyed (S4).
 
+pub mod arrivals;
 pub mod checks;
 pub mod observations;
 pub mod relay;

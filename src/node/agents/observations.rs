@@ -4,7 +4,7 @@
 //! Nothing here outlives leadership. It must never hold more than the declared instances of the
 //! existing services, whatever nodes and agents send.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::{Mutex, MutexGuard};
 use regent_core::decide::Facts;
@@ -46,6 +46,8 @@ pub struct ObservationStore {
 struct Inner {
     facts: Facts,
     sources: BTreeMap<ServiceName, BTreeMap<InstanceName, Source>>,
+    /// The nodes whose process has ended, and that have relayed nothing since.
+    ended: BTreeSet<NodeId>,
     /// Whether this node leads: else nothing is kept.
     open: bool,
 }
@@ -86,6 +88,7 @@ impl ObservationStore {
             return false;
         }
         let before = inner.facts.news();
+        inner.ended.remove(&from);
         for one in told {
             if is_declared(state, &one.service, &one.instance) {
                 inner.take(from, one, now);
@@ -97,6 +100,18 @@ impl ObservationStore {
             self.changed.notify_one();
         }
         true
+    }
+
+    /// The process of a node has ended. It can no longer say that the stream of an agent has broken.
+    pub fn relay_ended(&self, node: NodeId, now: Reading) {
+        let mut inner = self.inner.lock();
+        if inner.open && inner.ended.insert(node) {
+            for service in Vec::from_iter(inner.sources.keys().cloned()) {
+                inner.lose_orphans(&service, now);
+            }
+            drop(inner);
+            self.changed.notify_one();
+        }
     }
 
     /// The leader calls the agents of these services.
@@ -162,6 +177,19 @@ impl Inner {
         // The agent may speak over another stream by now.
         if lost && newest == Some(&source) {
             self.facts.lost(&service, &instance, now);
+        }
+        if !self.ended.is_empty() {
+            self.lose_orphans(&service, now);
+        }
+    }
+
+    /// The stream of an agent whose node has ended counts as broken once its database refuses connections
+    /// too. The node's other agents are on their way to the next node, and a verdict would wake their services.
+    fn lose_orphans(&mut self, service: &ServiceName, now: Reading) {
+        for (instance, (node, _)) in self.sources.get(service).into_iter().flatten() {
+            if self.ended.contains(node) && self.facts.is_refused(service, instance, now) {
+                self.facts.lost(service, instance, now);
+            }
         }
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use regent_core::agent::calm::BEAT;
-use regent_core::decide::Facts;
+use regent_core::decide::{Facts, expiry};
 use regent_core::id::{InstanceName, NodeId, ServiceName};
 use regent_core::role::Lsn;
 use regent_core::role::observe::{Observation, Run};
@@ -340,7 +340,13 @@ impl NodeContext {
             Some((service, instance, fact, head))
         });
         let known: Vec<_> = known.collect();
-        drop((facts, state));
+        drop(facts);
+        self.clocks.with(|clock, _| {
+            for (service, instance, fact, _) in &known {
+                expiry::reported(&state, clock, (service, instance), fact);
+            }
+        });
+        drop(state);
         // A leader that is cut off hears nothing of other nodes' agents. So what it knows stays.
         let leads = self.consensus.quorum_ack_age_ms();
         let leads = leads.is_some_and(|age_ms| age_ms <= LEADS_WITHIN_MS);

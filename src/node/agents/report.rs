@@ -73,6 +73,11 @@ impl Reports {
         }
     }
 
+    /// The same, counted already.
+    pub fn set_verdicts(&self, counts: BTreeMap<Verdict, u64>) {
+        *self.verdicts.lock() = counts;
+    }
+
     /// The counts.
     pub fn verdicts(&self) -> BTreeMap<Verdict, u64> {
         self.verdicts.lock().clone()

@@ -8,6 +8,7 @@
 use std::collections::HashMap;
 
 use parking_lot::Mutex;
+use regent_core::decide::roles::Touched;
 use regent_core::effect::{Applied, Change};
 use regent_core::id::ServiceName;
 use regent_core::state::State;
@@ -24,6 +25,8 @@ const MAX_FOLLOWERS: usize = 65_536;
 #[derive(Debug, Default)]
 pub struct ServiceRows {
     inner: Mutex<Inner>,
+    /// The services that have changed since the leader's last look at roles.
+    touched: Mutex<Touched>,
     /// Something changed that the leader's duty for roles looks at.
     roles_changed: Notify,
     /// The same, for the leader's look at routers that are waited for.
@@ -34,25 +37,6 @@ pub struct ServiceRows {
 struct Inner {
     rows: HashMap<ServiceName, watch::Sender<Rows>>,
     closed: bool,
-}
-
-/// The service whose rows a change touches.
-fn service_of(change: &Change) -> Option<&ServiceName> {
-    match change {
-        Change::Service(name, _)
-        | Change::Role(name, _)
-        | Change::Operation(name, _, _)
-        | Change::Drill(name, _)
-        | Change::Cutover(name, _)
-        | Change::Annex(name, _)
-        | Change::Verifications(name, _)
-        | Change::Upkeep(name, _) => Some(name),
-        Change::Pair(..)
-        | Change::Partition(..)
-        | Change::Election(..)
-        | Change::Cluster
-        | Change::Incarnation => None,
-    }
 }
 
 impl ServiceRows {
@@ -70,15 +54,16 @@ impl ServiceRows {
                 *rows = Rows { drill: rows.drill.take(), ..Rows::of(state, site) }
             });
         }
-        if !applied.changes.iter().any(|change| service_of(change).is_some()) {
+        if !applied.changes.iter().any(|change| change.service().is_some()) {
             return;
         }
+        self.touched.lock().note(applied);
         self.roles_changed.notify_one();
         self.awaited_changed.notify_one();
         let mut inner = self.inner.lock();
         let at = (state.incarnation(), applied.revision);
         for change in &applied.changes {
-            if let Some(service) = service_of(change) {
+            if let Some(service) = change.service() {
                 inner.change(service, |rows| rows.take(at, change));
             }
         }
@@ -86,6 +71,7 @@ impl ServiceRows {
 
     /// The whole state was replaced.
     pub fn installed(&self, state: &State) {
+        *self.touched.lock() = Touched::All;
         self.roles_changed.notify_one();
         self.awaited_changed.notify_one();
         let mut inner = self.inner.lock();
@@ -120,6 +106,11 @@ impl ServiceRows {
         // change takes them away.
         let sender = sender.or_insert_with(|| watch::Sender::new(Rows::of(state, service)));
         Ok(sender.subscribe())
+    }
+
+    /// The services that have changed since the last call. The caller holds the state's lock.
+    pub fn take_touched(&self) -> Touched {
+        self.touched.lock().take()
     }
 
     /// Returns when rows of some service changed since the last return.

@@ -14,7 +14,7 @@ use regent_core::decide::Line;
 use regent_core::effect::{Applied, Change};
 use regent_core::id::{Epoch, InstanceName, NodeId, Nonce, Revision, ServiceName, SessionId};
 use regent_core::reply::{Rejection, Reply};
-use regent_core::role::observe::{Observation, Run};
+use regent_core::role::observe::{Observation, Run, Sight};
 use regent_core::role::{AgentStart, Armed, Directive, DirectiveNumber, Order};
 use regent_core::spec::ServiceSpec;
 use regent_core::state::State;
@@ -486,4 +486,20 @@ fn a_line_of_the_report_is_news_once_and_stays_for_who_asks() {
     assert_eq!(reports.of(&"carts".parse().unwrap()).len(), 1);
     reports.keep_only(|service| service == "orders");
     assert!(reports.of(&"carts".parse().unwrap()).is_empty());
+}
+
+#[test]
+fn an_agent_of_an_ended_node_counts_as_lost_once_its_database_refuses_connections() {
+    let (observations, state, now) =
+        (ObservationStore::default(), state(), Reading::at_us(1 << 30));
+    let is_lost = || observations.facts().of(&orders(), &name("a")).unwrap().lost.is_some();
+    observations.open();
+    observations.take(&state, NodeId(1), vec![told("a", 1, 0, Some(Run::Primary), false)], now);
+    observations.relay_ended(NodeId(1), now);
+    assert!(!is_lost(), "the agent may be on its way to the next node");
+    let mut standby = told("b", 1, 0, Some(Run::Standby), false);
+    let sight = Sight { instance: name("a"), answered_ms: None, refused: true, tried_ms: 0 };
+    standby.observation.as_mut().unwrap().sights = vec![sight];
+    observations.take(&state, NodeId(2), vec![standby], now);
+    assert!(is_lost());
 }

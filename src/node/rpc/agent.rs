@@ -19,8 +19,10 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::agents::arrivals::Rank;
 use crate::agents::stream::{Agent, Log, Parts, serve};
 use crate::context::NodeContext;
+use crate::error_status::RETRY_AFTER;
 
 /// A caller that opens a stream and says nothing holds a place for no longer than this.
 const HELLO_PATIENCE: Duration = Duration::from_secs(5);
@@ -98,6 +100,11 @@ impl AgentService for AgentHandler {
             }
         }
         let context = &self.0;
+        let rank = Rank::of(&context.state.read(), &agent.service, &agent.instance);
+        if !context.arrivals.admit(rank).await {
+            let why = "many agents attach to this node at once, and others go first";
+            return Err(status::overloaded(why, RETRY_AFTER));
+        }
         let parts = Parts {
             node: context.node,
             log: Arc::new(Proposals(context.clone())),

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use regent_core::command::{FullRenewal, PlacedReports, Renewal};
 use regent_core::id::{NodeId, Nonce, Revision};
@@ -34,6 +35,7 @@ use crate::agents::observations::Fact;
 use crate::agents::relay::MAX_FACTS;
 use crate::announced;
 use crate::context::NodeContext;
+use crate::ended::StreamOf;
 use crate::error_status;
 use crate::routes::spread;
 use crate::sessions::RenewError;
@@ -200,8 +202,9 @@ impl PeerService for PeerHandler {
         &self,
         request: Request<FitnessRequest>,
     ) -> Result<Response<Self::FitnessStream>, Status> {
-        self.0.authorize_node(&request)?;
-        spread::serve(&self.0).map(Response::new)
+        let sender = self.0.authorize_node(&request)?;
+        let (rows, stream) = (spread::serve(&self.0)?, StreamOf::new(&self.0, sender.node()));
+        Ok(Response::new(Box::pin(rows.inspect(move |_| _ = &stream))))
     }
 
     async fn routers(

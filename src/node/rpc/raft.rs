@@ -17,6 +17,7 @@ use super::guard::went_back;
 use super::mux;
 use crate::admission::Pass;
 use crate::context::NodeContext;
+use crate::ended::StreamOf;
 use crate::error_status::RETRY_AFTER;
 
 /// Largest snapshot that is taken in: a million sessions and a full audit window are far below.
@@ -66,7 +67,9 @@ impl RaftService for RaftHandler {
         request: Request<Streaming<CallBatch>>,
     ) -> Result<Response<Self::HeartbeatStream>, Status> {
         let mut sender = self.sender(&request)?;
+        let stream = StreamOf::new(&self.0, sender.node());
         let judge = move || {
+            let _lives = &stream;
             sender.still_good().map_err(|why| {
                 tracing::warn!(
                     from = %sender.node(),

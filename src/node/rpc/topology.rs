@@ -15,7 +15,8 @@ use regent_core::state::State;
 use regent_core::state::service::{Life, Service};
 use regent_core::state::version::{REGIONS_LEVEL, RIGHTS_LEVEL, UPKEEP_LEVEL};
 use regent_rpc::convert::common::{
-    epoch, epoch_out, expect, freshness, instance_name, partition_name, service_name, text,
+    epoch, epoch_out, expect, freshness, instance_name, locality_out, partition_name, service_name,
+    text,
 };
 use regent_rpc::convert::topology::applied_spec;
 use regent_rpc::convert::upkeep::{settings_in, settings_out};
@@ -271,7 +272,9 @@ impl TopologyService for TopologyHandler {
             return Err(status::not_found("service", name.as_str()));
         };
         let service = Some(service_view_for(&state, &caller.principal, &name, row));
-        Ok(Response::new(GetServiceResponse { stamp: Some(self.0.stamp(&state, age_ms)), service }))
+        let stamp = Some(self.0.stamp(&state, age_ms));
+        let node_locality = self.0.leadership.own_place().as_ref().map(locality_out);
+        Ok(Response::new(GetServiceResponse { stamp, service, node_locality }))
     }
 
     async fn list_services(

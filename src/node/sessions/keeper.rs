@@ -6,7 +6,7 @@
 //! replaces it and age ends it (C5); so an election of the leader costs clients a wait, not a
 //! round of resends.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::Stream;
@@ -92,6 +92,8 @@ pub(super) struct Shared {
     config: KeeperConfig,
     queue: Mutex<Vec<Batch>>,
     tick: Arc<Tick>,
+    /// The streams of agents, and some that have ended.
+    agents: Mutex<Vec<Weak<Cell>>>,
 }
 
 /// Renewals that came together on one stream.
@@ -162,8 +164,8 @@ impl Answers {
 impl Keeper {
     /// Starts the loop on the current tokio runtime.
     pub fn start(config: KeeperConfig, parts: KeeperParts, duties: &Duties) -> Self {
-        let shared =
-            Arc::new(Shared { parts, config, queue: Mutex::default(), tick: Arc::default() });
+        let (queue, tick, agents) = Default::default();
+        let shared = Arc::new(Shared { parts, config, queue, tick, agents });
         duties.spawn("renewals", run(Arc::downgrade(&shared)));
         Self { shared }
     }
@@ -177,6 +179,11 @@ impl Keeper {
         self.shared.parts.metrics.keepalive_streams.inc();
         KeepAliveStream::new(self.shared.clone(), identity, incoming)
     }
+
+    /// Q6: tells each agent that this node misses another one.
+    pub fn warn_agents(&self) {
+        self.shared.agents.lock().iter().filter_map(Weak::upgrade).for_each(|cell| cell.warn());
+    }
 }
 
 impl Drop for Shared {
@@ -187,6 +194,14 @@ impl Drop for Shared {
 }
 
 impl Shared {
+    pub(super) fn note_agent(&self, cell: &Arc<Cell>) {
+        let mut agents = self.agents.lock();
+        if agents.len() == agents.capacity() {
+            agents.retain(|cell| cell.strong_count() > 0);
+        }
+        agents.push(Arc::downgrade(cell));
+    }
+
     /// Takes renewals from a stream.
     pub(super) fn take(&self, cell: &Arc<Cell>, renewals: Vec<FullRenewal>, asked: Urgency) {
         let received = self.now();
@@ -383,7 +398,7 @@ impl Shared {
 }
 
 /// The tick. It holds the keeper weakly while it waits, so that dropping the last handle ends it.
-async fn run(keeper: std::sync::Weak<Shared>) {
+async fn run(keeper: Weak<Shared>) {
     let under_way = Arc::new(Semaphore::new(MAX_BATCHES_UNDER_WAY));
     let timing = |it: Arc<Shared>| (it.tick.clone(), it.config.window, it.parts.clock.clone());
     while let Some((tick, window, clock)) = keeper.upgrade().map(timing) {

@@ -12,7 +12,7 @@ use std::task::{Context, Poll};
 use futures::Stream;
 use futures::task::AtomicWaker;
 use parking_lot::{Mutex, MutexGuard};
-use regent_core::authz::Principal;
+use regent_core::authz::{Principal, Role};
 use regent_core::command::Renewal;
 use regent_core::id::{RenewalNumber, SessionId};
 use regent_core::lease::gate::{Gate, Verdict};
@@ -78,6 +78,8 @@ struct Inner {
     pending: usize,
     /// The newest question for this node's clock; 0: none is open.
     probe: u64,
+    /// The client is to be told that this node misses another one.
+    warns: bool,
     closed: bool,
     gates: HashMap<SessionId, Gate>,
 }
@@ -114,6 +116,11 @@ impl Cell {
         Gates(self.inner.lock())
     }
 
+    pub(super) fn warn(&self) {
+        self.inner.lock().warns = true;
+        self.waker.wake();
+    }
+
     /// Hands answers to the stream, which sends them when it is polled.
     pub(super) fn answer(&self, answers: Vec<Answered>) {
         {
@@ -141,14 +148,18 @@ pub struct KeepAliveStream<S> {
 
 impl<S> KeepAliveStream<S> {
     pub(super) fn new(keeper: Arc<Shared>, owner: Principal, incoming: S) -> Self {
-        Self { keeper, cell: Arc::new(Cell::new(owner)), incoming, ended: false }
+        let cell = Arc::new(Cell::new(owner));
+        if cell.owner.role == Role::Agent {
+            keeper.note_agent(&cell);
+        }
+        Self { keeper, cell, incoming, ended: false }
     }
 
     /// Takes up to [`MAX_ANSWERS`] answers; only now do they count as sent (C5).
     fn take_answers(&self) -> Option<v1::KeepAliveResponse> {
         let mut inner = self.cell.inner.lock();
-        let probe = std::mem::take(&mut inner.probe);
-        if inner.answers.is_empty() && probe == 0 {
+        let (probe, warns) = (std::mem::take(&mut inner.probe), std::mem::take(&mut inner.warns));
+        if inner.answers.is_empty() && probe == 0 && !warns {
             return None;
         }
         let now = self.keeper.now();
@@ -164,7 +175,7 @@ impl<S> KeepAliveStream<S> {
         drop(inner);
         self.count(&sent);
         let clock = (probe != 0).then(|| self.keeper.clock(probe));
-        Some(v1::KeepAliveResponse { renewed, clock })
+        Some(v1::KeepAliveResponse { renewed, clock, warns })
     }
 
     fn count(&self, sent: &[Answered]) {

@@ -29,13 +29,14 @@ const LEAST_INTERVAL: Micros = Micros::from_ms(1_000);
 const ROUNDS_PER_TTL: u64 = 4;
 /// The same for a client that holds nothing.
 const IDLE_INTERVAL: Micros = Micros::from_ms(1_500);
-/// The same for a resting standby. It begins a round when it wakes, which it does before it takes a grant.
+/// The same for a resting agent whose lapse proves nothing (Q7). A new grant, policy or sync set wakes it, and
+/// it then begins a round.
 const REST_INTERVAL: Micros = Micros::from_ms(9_000);
 // A rate within rho must not add up to a jump between two rounds, even if the second one is late.
 const _: () = assert!(
     (REST_INTERVAL.0 + 2 * STANDBY_REST.0) / 1_000 * RHO_PPM <= PAUSE_MARGIN_MS * 1_000_000
 );
-/// A round waits so long for renewals whose packet it can share.
+/// A round waits so long for renewals whose message it can share, and at rest for one more report.
 const WAITS: Micros = Micros::from_ms(400);
 
 /// How much a client depends on its clock.
@@ -47,6 +48,8 @@ pub(super) enum Activity {
     Idles,
     /// It is the resting agent of a standby.
     Rests,
+    /// It is the resting agent of a primary whose lapse cannot come to prove anything.
+    ProvesNothing,
 }
 
 /// What the keeper does when a round may begin.
@@ -55,7 +58,7 @@ pub(super) struct Moment {
     /// The shortest ttl of its sessions.
     pub ttl_ms: u64,
     pub activity: Activity,
-    /// It has just sent renewals.
+    /// It is about to send renewals.
     pub has_sent: bool,
 }
 
@@ -107,10 +110,11 @@ impl Clocks {
         let least = match moment.activity {
             Activity::MayHold => LEAST_INTERVAL,
             Activity::Idles => IDLE_INTERVAL,
-            Activity::Rests => REST_INTERVAL,
+            Activity::Rests | Activity::ProvesNothing => REST_INTERVAL,
         };
         let interval = least.max(Micros::from_ms(moment.ttl_ms / ROUNDS_PER_TTL));
-        let interval = if moment.has_sent { interval } else { Micros(interval.0 + WAITS.0) };
+        let waits = if least == REST_INTERVAL { STANDBY_REST } else { WAITS };
+        let interval = if moment.has_sent { interval } else { interval.saturating_add(waits) };
         if self.last_round.is_some_and(|last| now.since(last) < interval) {
             return None;
         }

@@ -1,7 +1,10 @@
 //! Which node an agent speaks to: a near one that answers, and that reaches a majority.
 //!
 //! Orders, receipts and renewals of a role change follow each other, so each detour over a far node adds to
-//! the outage. While that node is near and commits the agent's renewals, nothing here has a timer, and only
+//! the outage. Among the near nodes an agent prefers the one on its own host, or else in its zone: the loss
+//! of another host or zone then breaks no stream that its failover needs.
+//!
+//! While that node is near and commits the agent's renewals, nothing here has a timer, and only
 //! an agent that wakes asks it anything.
 
 use std::sync::Arc;
@@ -10,13 +13,13 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use regent_core::agent::calm::PING_WITHIN;
-use regent_core::id::ServiceName;
+use regent_core::id::{ServiceName, Shared};
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Code, Status};
 
 use super::Client;
 use super::nodes::Node;
-use crate::convert::common::{Freshness, freshness_out};
+use crate::convert::common::{Freshness, freshness_out, locality};
 use crate::method;
 use crate::pb::v1;
 
@@ -43,6 +46,8 @@ const NEAR: Duration = Duration::from_millis(20);
 const LAPS: u32 = 4;
 /// A node is far if it needs this much longer for them than the fastest one.
 const BEHIND: Duration = Duration::from_millis(100);
+/// A node of the agent's zone answers at most so much later than the first one.
+const BESIDE_WITHIN: Duration = Duration::from_millis(250);
 /// The longest search for the nearest node.
 const SEARCH: Duration = Duration::from_secs(2);
 /// How often an agent at a far node looks for a nearer one. A near node may have come back.
@@ -51,10 +56,18 @@ const SEARCH_AGAIN: Duration = Duration::from_secs(30);
 const ANY_AGE: Freshness = Freshness::MaxAgeMs(u64::MAX);
 
 impl Client {
-    /// Asks the nearest node from now on, or one that is nearly as near. It takes at most two seconds.
+    /// Asks the node beside this agent from now on, or else the nearest one or one that is nearly as near. It
+    /// takes at most two seconds.
     pub async fn go_near(&self, service: &ServiceName) {
         let (at, _) = self.inner.nodes.current();
-        if let Some(node) = nearer(self, at, service).await {
+        let search = async {
+            match beside(self, at, service).await {
+                Beside::Other(node) => Some(node),
+                Beside::This => None,
+                Beside::None | Beside::Unknown => nearer(self, at, service).await,
+            }
+        };
+        if let Ok(Some(node)) = timeout(SEARCH, search).await {
             self.inner.nodes.follow(&node.address);
         }
     }
@@ -156,18 +169,66 @@ async fn outruns<T>(
     }
 }
 
-/// Returns a node that is much nearer than `node`, once there is one that reaches a majority.
+/// Returns a node that is beside the agent or much nearer than `node`, once there is one that reaches a
+/// majority.
 async fn finds_nearer(client: &Client, at: usize, node: &Node, service: &ServiceName) -> Arc<Node> {
     loop {
-        tokio::time::sleep(SEARCH_AGAIN).await;
-        if timeout(NEAR, read(node, service, ANY_AGE)).await.is_ok() {
-            return std::future::pending().await;
-        }
-        if let Some(near) = nearer(client, at, service).await
+        // The agents of a node that is back do not return together.
+        tokio::time::sleep(SEARCH_AGAIN.mul_f64(rand::random_range(0.5..1.0))).await;
+        let is_near = async || timeout(NEAR, read(node, service, ANY_AGE)).await.is_ok();
+        let near = match beside(client, at, service).await {
+            Beside::Other(near) => Some(near),
+            Beside::This => return std::future::pending().await,
+            Beside::None if is_near().await => return std::future::pending().await,
+            Beside::Unknown if is_near().await => None,
+            Beside::None | Beside::Unknown => nearer(client, at, service).await,
+        };
+        if let Some(near) = near
             && reaches_majority(&near, service).await
         {
             return near;
         }
+    }
+}
+
+/// The node that shares most with the agent's instance.
+enum Beside {
+    /// The node in use.
+    This,
+    Other(Arc<Node>),
+    /// No node is in its zone.
+    None,
+    /// A node that has not answered may be.
+    Unknown,
+}
+
+async fn beside(client: &Client, at: usize, service: &ServiceName) -> Beside {
+    let (nodes, me) = (client.inner.nodes.all(), client.inner.nodes.instance());
+    let ask = async |place: usize| {
+        let answer = get(&nodes[place], service, ANY_AGE).await.ok()?;
+        let mut instances = answer.service?.spec?.instances.into_iter();
+        let own = instances.find(|it| me.as_ref().is_some_and(|me| me.as_str() == it.name));
+        let own = locality("", own.and_then(|it| it.locality)).ok()?;
+        Some((place, own.shares(&locality("", answer.node_locality).ok()?)))
+    };
+    let mut answers: FuturesUnordered<_> = (0..nodes.len()).map(ask).collect();
+    let (mut shares, mut until) = (vec![None; nodes.len()], Instant::now() + ANSWER_WITHIN);
+    while let Ok(Some(answer)) = timeout_at(until, answers.next()).await {
+        let Some((place, shared)) = answer else { continue };
+        shares[place] = Some(shared);
+        if shared == Shared::Host {
+            break;
+        }
+        until = until.min(Instant::now() + BESIDE_WITHIN);
+    }
+    // The search begins at the node in use, so agents stay spread over the nodes of one zone.
+    let order = || (0..nodes.len()).map(|step| (at + step) % nodes.len());
+    let most = shares.iter().max().copied().flatten().filter(|most| *most > Shared::Nothing);
+    match order().find(|place| most.is_some() && shares[*place] == most) {
+        Some(place) if place != at => Beside::Other(Arc::clone(&nodes[place])),
+        _ if shares.contains(&None) && most.is_none() => Beside::Unknown,
+        Some(_) => Beside::This,
+        None => Beside::None,
     }
 }
 
@@ -206,12 +267,18 @@ async fn answers(node: &Node, service: &ServiceName) -> bool {
 }
 
 async fn read(node: &Node, service: &ServiceName, freshness: Freshness) -> Result<(), Status> {
+    get(node, service, freshness).await.map(drop)
+}
+
+async fn get(
+    node: &Node,
+    service: &ServiceName,
+    freshness: Freshness,
+) -> Result<v1::GetServiceResponse, Status> {
     let (name, read) = (service.to_string(), freshness_out(freshness));
     let request = v1::GetServiceRequest { name, read };
-    method::GET_SERVICE
-        .call_within(node.calls.channel(), &request, Some(ANSWER_WITHIN))
-        .await
-        .map(drop)
+    let call = method::GET_SERVICE.call_within(node.calls.channel(), &request, Some(ANSWER_WITHIN));
+    call.await.map(tonic::Response::into_inner)
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ use regent_core::agent::calm::{RENEWAL_WAITS, STANDBY_REST};
 use regent_core::command::FullRenewal;
 use regent_core::id::{RenewalNumber, SessionId};
 use regent_core::lease::HolderClock;
-use regent_core::lease::holder::{Answer, VoidReason};
+use regent_core::lease::holder::{Answer, Pace, VoidReason};
 use regent_core::reply::RenewalOutcome;
 use regent_core::time::{Micros, Reading};
 use tokio::sync::mpsc;
@@ -150,6 +150,9 @@ struct Task {
     plan: BinaryHeap<Reverse<(u64, SessionId)>>,
     /// The first is in use, the others are spares.
     slots: Vec<Slot>,
+    /// Streams that were left as silent. Their answers still count: overloaded nodes answer each renewal late,
+    /// and a client that only listened to its newest stream would lose its lease and add to the load.
+    late: Vec<Slot>,
     /// Addresses not to be tried before then.
     broken: HashMap<String, Instant>,
     next_slot: u64,
@@ -179,6 +182,7 @@ impl Task {
             ttls: BTreeMap::new(),
             plan: BinaryHeap::new(),
             slots: Vec::new(),
+            late: Vec::new(),
             broken: HashMap::new(),
             next_slot: 0,
             at,
@@ -193,8 +197,9 @@ impl Task {
     async fn run(mut self, mut orders: mpsc::UnboundedReceiver<Order>) {
         loop {
             self.go_home();
-            let has_sent = self.renew_due();
-            self.compare_clocks(has_sent);
+            let due = self.due_renewals();
+            let round = self.begin_round(!due.is_empty());
+            self.send(due, round);
             let wake = self.wake_at();
             tokio::select! {
                 order = orders.recv() => match order {
@@ -216,7 +221,7 @@ impl Task {
                 () = tokio::time::sleep_until(wake) => {}
             }
             if self.silent_at.is_some_and(|at| at <= Instant::now()) {
-                self.change_node("it was silent");
+                self.change_node("it was silent", true);
             }
         }
     }
@@ -275,8 +280,7 @@ impl Task {
         }
     }
 
-    /// Returns whether a renewal was due.
-    fn renew_due(&mut self) -> bool {
+    fn due_renewals(&mut self) -> Vec<v1::Renewal> {
         let now = self.clock.now();
         let limit = now.plus(TOGETHER).boottime_us;
         let mut batch = Vec::new();
@@ -292,9 +296,7 @@ impl Task {
                 self.plan(session);
             }
         }
-        let is_due = !batch.is_empty();
-        self.send(batch);
-        is_due
+        batch
     }
 
     /// A new renewal of a session. `now` was read before: nothing of it can have left yet (C1).
@@ -310,20 +312,32 @@ impl Task {
         Some(v1::Renewal { may_wait, ..renewal_out(&FullRenewal { renewal, report }) })
     }
 
-    fn send(&mut self, batch: Vec<v1::Renewal>) {
-        if batch.is_empty() {
+    /// Sends renewals to the node in use. In a `round` each node is asked for its clock, and the first message
+    /// of the renewals carries that question.
+    fn send(&mut self, batch: Vec<v1::Renewal>, round: Option<u64>) {
+        if batch.is_empty() && round.is_none() {
             return;
         }
         self.open_slots();
-        for part in batch.chunks(MAX_RENEWALS_PER_MESSAGE) {
-            let renewals = part.to_vec();
-            let sent = self.slots.first().is_some_and(|slot| {
-                slot.tx.try_send(v1::KeepAliveRequest { renewals, probe: 0 }).is_ok()
-            });
-            if !sent {
-                // The silence that follows changes the node, and what was not sent is sent anew.
+        let mut parts = batch.chunks(MAX_RENEWALS_PER_MESSAGE).map(<[_]>::to_vec);
+        if let Some(probe) = round {
+            let mut first = parts.next();
+            for slot in &self.slots {
+                let (renewals, now) = (first.take().unwrap_or_default(), self.clock.now());
+                if slot.tx.try_send(v1::KeepAliveRequest { renewals, probe }).is_ok() {
+                    self.clocks.ask(slot.id, probe, now);
+                }
+            }
+        }
+        for renewals in parts {
+            let message = v1::KeepAliveRequest { renewals, probe: 0 };
+            if self.slots.first().is_none_or(|slot| slot.tx.try_send(message).is_err()) {
+                // The silence that follows changes the node, and what was not sent is sent again.
                 break;
             }
+        }
+        if batch.is_empty() {
+            return;
         }
         let held_us = if batch.iter().all(|it| it.may_wait) { RENEWAL_WAITS.0 } else { 0 };
         let silent = self.silent_after() + Duration::from_micros(held_us);
@@ -353,24 +367,29 @@ impl Task {
                     self.restored(told.incarnation);
                     self.judge_clock();
                 }
+                if answers.warns {
+                    for session in Vec::from_iter(self.sessions.keys().copied()) {
+                        self.sessions[&session].kept.clock().warned();
+                        self.plan(session);
+                    }
+                }
                 for renewed in &answers.renewed {
                     let Some((session, number, answer)) = renewed_in(renewed) else { continue };
-                    if let (Answer::Outcome(_), Some(slot)) = (&answer, self.slots.first())
-                        && slot.id == id
-                    {
-                        self.nodes.renewed(&slot.address);
+                    if matches!(answer, Answer::Outcome(_)) {
+                        self.committed_through(id);
                     }
                     self.answered(session, number, answer, now);
                 }
             }
             Event::Closed(id, status) => {
+                self.late.retain(|slot| slot.id != id);
                 let Some(at) = self.slots.iter().position(|slot| slot.id == id) else { return };
                 let why =
                     status.map_or_else(|| "it ended the stream".to_owned(), |s| s.to_string());
                 if at == 0 {
-                    self.change_node(&why);
+                    self.change_node(&why, false);
                 } else {
-                    self.drop_slot(at);
+                    drop(self.take_slot(at));
                 }
             }
         }
@@ -415,28 +434,23 @@ impl Task {
         }
     }
 
-    /// Asks every node of the keep-alive for its clock, when it is time (C9).
-    fn compare_clocks(&mut self, has_sent: bool) {
-        let Some(ttl_ms) = self.ttls.keys().next().copied() else { return };
-        let activity = match self.only_session() {
-            Some(kept) if kept.clock().is_idle() => Activity::Idles,
-            Some(kept) if kept.grant().0 == 0 && kept.clock().is_seldom() => Activity::Rests,
+    /// The number of a round of C9, if one is due.
+    fn begin_round(&mut self, has_sent: bool) -> Option<u64> {
+        let ttl_ms = self.ttls.keys().next().copied()?;
+        let only = self.only_session().map(|kept| (kept.clock().pace(), kept.grant().0));
+        let activity = match only {
+            Some((Pace::Idle, _)) => Activity::Idles,
+            Some((Pace::Seldom(_) | Pace::Rare(_), 0)) => Activity::Rests,
+            Some((Pace::Unproving(_), _)) => Activity::ProvesNothing,
             _ => Activity::MayHold,
         };
         if self.clocks.wakes(activity) {
             self.nodes.wake();
         }
         let moment = Moment { ttl_ms, activity, has_sent };
-        let Some(round) = self.clocks.begin_round(self.clock.as_ref(), moment) else { return };
+        let round = self.clocks.begin_round(self.clock.as_ref(), moment)?;
         self.judge_clock();
-        self.open_slots();
-        let ask = v1::KeepAliveRequest { renewals: Vec::new(), probe: round };
-        for slot in &self.slots {
-            let now = self.clock.now();
-            if slot.tx.try_send(ask.clone()).is_ok() {
-                self.clocks.ask(slot.id, round, now);
-            }
-        }
+        Some(round)
     }
 
     fn only_session(&self) -> Option<&Kept> {
@@ -480,14 +494,18 @@ impl Task {
     }
 
     /// Leaves the node in use and sends everything unanswered to the next one, under new numbers.
-    fn change_node(&mut self, why: &str) {
+    fn change_node(&mut self, why: &str, may_answer: bool) {
         self.silent_at = None;
         self.changes = self.changes.saturating_add(1);
         self.stays_until = Instant::now() + HOME_AFTER;
         if !self.slots.is_empty() {
             tracing::debug!(node = %self.slots[0].address, why, "the keep-alive changes its node");
             self.nodes.doubt(&self.slots[0].address);
-            self.drop_slot(0);
+            let left = self.take_slot(0);
+            // The oldest stream to a node has the renewal that is answered first.
+            if may_answer && self.late.iter().all(|slot| slot.address != left.address) {
+                self.late.push(left);
+            }
         }
         self.at += 1;
         if let Some(until) = self.all_broken() {
@@ -507,7 +525,7 @@ impl Task {
             batch.extend(self.next(session, now));
             self.plan(session);
         }
-        self.send(batch);
+        self.send(batch, None);
     }
 
     fn wake_at(&self) -> Instant {

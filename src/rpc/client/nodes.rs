@@ -5,7 +5,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use regent_core::command::Request;
-use regent_core::id::ClientId;
+use regent_core::id::{ClientId, InstanceName};
 use tokio::sync::Notify;
 use tonic::transport::Channel;
 
@@ -92,6 +92,11 @@ impl Nodes {
             client: ClientId((request.client.0 ^ self.tls.principal_hash()).max(1)),
             ..request
         }
+    }
+
+    /// The instance that the certificate names, if this client is an agent.
+    pub fn instance(&self) -> Option<InstanceName> {
+        self.tls.principal().instance().map(|(_, instance)| instance)
     }
 
     pub fn all(&self) -> Vec<Arc<Node>> {

@@ -315,6 +315,8 @@ pub fn instruction_out(told: &Instruction, node: u64) -> v1::CoordinatorMessage 
             .collect(),
         repeat_start: told.repeat_start,
         rest_ms: told.rest_ms,
+        renews_rarely: told.renews_rarely,
+        compares_rarely: told.compares_rarely,
         rpo_lifted: told.is_rpo_lifted,
         kept_down: told.is_kept_down,
         outside: told.outside.map(|it| v1::OutsideOrder {
@@ -419,6 +421,8 @@ fn instruction_in(told: v1::Instruction) -> Result<Instruction, Invalid> {
         stream_names: told.stream_names.into_iter().map(named).collect::<Result<_, Invalid>>()?,
         repeat_start: told.repeat_start,
         rest_ms: told.rest_ms,
+        renews_rarely: told.renews_rarely,
+        compares_rarely: told.compares_rarely,
         is_rpo_lifted: told.rpo_lifted,
         is_kept_down: told.kept_down,
         outside: told.outside.map(|it| OutsideOrder {

@@ -346,6 +346,8 @@ fn from_coordinator() -> impl Strategy<Value = FromCoordinator> {
                 .into_iter()
                 .collect(),
             repeat_start: flags[1],
+            renews_rarely: flags[2],
+            compares_rarely: flags[3],
             rest_ms: 580 * u64::from(flags[0]),
             fault: flags[3].then_some((
                 Revision(4),

@@ -1451,6 +1451,9 @@ pub struct GetServiceResponse {
     pub stamp: ::core::option::Option<Stamp>,
     #[prost(message, optional, tag = "2")]
     pub service: ::core::option::Option<Service>,
+    /// Where the node is that has answered. An agent prefers the node on its own host, or in its zone.
+    #[prost(message, optional, tag = "3")]
+    pub node_locality: ::core::option::Option<Locality>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListServicesRequest {
@@ -2965,6 +2968,12 @@ pub struct Instruction {
     /// Set if the service follows an outside primary, or has taken over from one.
     #[prost(message, optional, tag = "31")]
     pub outside: ::core::option::Option<OutsideOrder>,
+    /// The reports of this standby keep its session while it rests (protocol.md Q6).
+    #[prost(bool, tag = "32")]
+    pub renews_rarely: bool,
+    /// No lapse of this primary's lease can come to count as a proof (protocol.md Q7).
+    #[prost(bool, tag = "33")]
+    pub compares_rarely: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OutsideOrder {
@@ -3608,6 +3617,10 @@ pub struct KeepAliveResponse {
     /// The answer to the newest probe. It is sent once.
     #[prost(message, optional, tag = "2")]
     pub clock: ::core::option::Option<NodeClock>,
+    /// This node misses another node. An agent that renews rarely renews now, to test its own node. Only
+    /// agents get this.
+    #[prost(bool, tag = "3")]
+    pub warns: bool,
 }
 /// The reading of a node's clock. A holder compares its own clock with it (protocol.md C9).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -10,12 +10,12 @@ use regent_core::authz::{Principal, Role};
 use regent_core::command::{
     ClusterCommand, Command, Entry as Encoded, Expect, FullRenewal, SpecCommand,
 };
-use regent_core::decide::expiry::View as ExpiryView;
+use regent_core::decide::expiry::{self, View as ExpiryView};
 use regent_core::decide::moves::Moves;
-use regent_core::decide::roles::View;
+use regent_core::decide::roles::{Touched, View};
 use regent_core::decide::{Expiry, Facts, Roles};
 use regent_core::effect::Change;
-use regent_core::id::{Incarnation, Revision, SessionId};
+use regent_core::id::{Incarnation, InstanceName, Revision, SessionId};
 use regent_core::lease::holder::Answer;
 use regent_core::lease::skew::SkewVerdict;
 use regent_core::lease::{NodeClock, Rules};
@@ -74,6 +74,7 @@ pub struct Coordinators {
     flying: VecDeque<Entry>,
     pub facts: Facts,
     roles: Roles,
+    touched: Touched,
     moves: Moves,
     pub summary: super::summary::SummaryJudge,
     expiry: Expiry,
@@ -107,6 +108,7 @@ impl Coordinators {
             flying: VecDeque::new(),
             facts: Facts::default(),
             roles: Roles::with_hook(hook_ms),
+            touched: Touched::All,
             moves: Moves::default(),
             summary: Default::default(),
             expiry: Expiry::new(),
@@ -123,6 +125,16 @@ impl Coordinators {
     /// The role of the service, as it is committed.
     pub fn role(&self) -> Option<&ServiceRole> {
         self.state.roles().get(&service_name()).map(AsRef::as_ref)
+    }
+}
+
+impl Coordinators {
+    /// The leader has taken a report of this instance.
+    pub fn reported(&mut self, instance: &InstanceName) {
+        let (service, clock) = (service_name(), &mut self.nodes[self.leader].clock);
+        if let Some(fact) = self.facts.of(&service, instance) {
+            expiry::reported(&self.state, clock, (&service, instance), fact);
+        }
     }
 }
 
@@ -256,6 +268,7 @@ impl World {
         }
         let now = self.coord.nodes[self.coord.leader].machine.read(self.now);
         self.coord.expiry.observe(&applied, now);
+        self.coord.touched.note(&applied);
         let ours = |change: &Change| {
             matches!(
                 change,
@@ -339,7 +352,7 @@ impl World {
         if roles {
             let (state, facts) = (&coord.state, &coord.facts);
             let view = View { state, facts, term, skew, now, wall: WallMs(self.now / MS) };
-            let decision = coord.roles.decide(&view);
+            let decision = coord.roles.decide_after(&view, coord.touched.take());
             self.check.violations.extend(coord.summary.judge(&view, self.now));
             commands.extend(coord.moves.decide(&view).commands);
             for line in decision.report {

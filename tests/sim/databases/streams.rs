@@ -90,6 +90,7 @@ impl World {
             let now = world.coord.nodes[leader].machine.read(world.now);
             let (service, name) = (service_name(), world.name_of(i));
             world.coord.facts.observed(&service, &name, seen, Micros(0), now);
+            world.coord.reported(&name);
             world.coord.streams.sources.insert(world.hosts[i].name, id);
         });
     }

@@ -35,6 +35,8 @@ pub struct SessionFacts {
     pub standing: Standing,
     /// The end of the session's right, and the renewal that it counts from (C1).
     pub deadline: Option<(RenewalNumber, Reading)>,
+    /// [`HolderClock::heard_until`].
+    pub heard_until: Option<Reading>,
     /// The end of the right, if a renewal left now.
     pub if_renewed: Reading,
     /// When the newest acknowledged renewal was sent.
@@ -66,6 +68,7 @@ impl SessionFacts {
             grant,
             standing: if grant.0 > 0 { clock.standing(now, epoch) } else { Standing::Over },
             deadline: clock.valid_until().map(|until| (extended, until)),
+            heard_until: clock.heard_until(),
             if_renewed: clock.if_renewed(now),
             renewed_at: clock.renewed_at(),
             promised: reports.promised(),

@@ -265,8 +265,7 @@ impl Machine {
             (local.run(), local.named(self.lease.naming), local.position());
         let (reads, streams) = (local.open && run == Run::Standby, local.streams());
         // A node that has lost the other nodes hears the agent too, but renews nothing.
-        let renewed = self.session().and_then(|it| it.deadline).filter(|_| is_attached);
-        let renewed_until = renewed.map(|(_, until)| until);
+        let renewed_until = self.session().and_then(|it| it.heard_until).filter(|_| is_attached);
         let is_heard = renewed_until.is_some_and(|until| now.is_before(until));
         let is_steady = self.outbox.steady.look(streams, is_heard, now);
         let hangs = local.conditions.has(ConditionKind::LoginsSlow)

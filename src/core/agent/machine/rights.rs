@@ -198,7 +198,8 @@ impl Machine {
             false => pace(dead, self.lease.right.lease, session.if_renewed, self.now()),
         };
         self.lease.rests = matches!(own, Pace::Rest(_));
-        let own = if self.is_renewal_late() { own } else { self.tempo().pace(own) };
+        let told = self.instruction().filter(|_| !self.is_renewal_late());
+        let own = told.map_or(own, |told| self.tempo().pace_as_told(own, told));
         let is_cut = self.now().is_before(self.drill.cut_until);
         let pace = if is_cut { Pace::Rest(self.drill.cut_until) } else { own };
         if std::mem::replace(&mut self.lease.pace, pace) != pace {

@@ -15,7 +15,7 @@ use crate::state::service::Service;
 use crate::time::{Micros, Reading};
 
 /// The longest rest.
-const LONGEST: Micros = Micros::from_ms(200);
+pub(super) const LONGEST: Micros = Micros::from_ms(200);
 /// The same while all agents rest.
 const LONGEST_OF_RESTING: Micros = Micros::from_ms(1_000);
 

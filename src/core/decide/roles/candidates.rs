@@ -213,6 +213,15 @@ pub fn expected<'s>(spec: &'s ServiceSpec, role: &ServiceRole) -> Option<&'s Ins
     best.map(|one| &one.name)
 }
 
+/// The standby that a failover would promote, if all hold the same.
+pub(in crate::decide) fn heir<'s>(
+    spec: &'s ServiceSpec,
+    role: &ServiceRole,
+) -> Option<&'s InstanceSpec> {
+    let home = home(spec, role);
+    may_be_next(spec, role, None).max_by_key(|&one| preference(spec, home, one))
+}
+
 /// The instance for a request that names only a region: one that could be primary, by priority and name.
 ///
 /// # Errors

@@ -91,15 +91,17 @@ impl Look<'_> {
     /// When failovers began that were not asked for, and that took the primary from this zone.
     fn failovers_from(&self, home: &Locality) -> Vec<WallMs> {
         let state = self.view.state;
-        let began = state.operations().iter().filter_map(|((service, id), operation)| {
+        let failovers = state.operations().iter().filter(|(_, operation)| {
+            matches!(operation.kind, FenceKind::Failover { .. })
+                && operation.is_automatic()
+                && operation.epoch.is_some()
+        });
+        let began = failovers.filter_map(|((service, id), operation)| {
             let spec = &state.services().get(service)?.spec;
             let from =
                 spec.instances.iter().find(|one| Some(&one.name) == operation.from.as_ref())?;
             let at = (&from.locality.region, &from.locality.zone);
             let counts = spec.policy.failover_cooldown_ms > 0
-                && matches!(operation.kind, FenceKind::Failover { .. })
-                && operation.is_automatic()
-                && operation.epoch.is_some()
                 && at == (&home.region, &home.zone)
                 && !state.is_of_drill(service, *id, operation);
             counts.then(|| operation.history.first().map(|(_, _, at)| *at))?

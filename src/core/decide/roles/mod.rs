@@ -42,6 +42,7 @@ mod out;
 mod outside;
 mod plan;
 mod promotion;
+mod queue;
 mod rehearsal;
 mod routers;
 mod rpo;
@@ -56,8 +57,9 @@ mod watch;
 mod witnesses;
 mod zone;
 
-pub(super) use candidates::is_in_scope;
 pub use candidates::{expected, in_region};
+pub(super) use candidates::{heir, is_in_scope};
+pub use queue::Touched;
 pub(super) use rehearsal::{Rehearsal, flap_control};
 
 use std::cell::OnceCell;
@@ -68,7 +70,7 @@ pub use super::view::View;
 use crate::command::Command;
 use crate::id::{Revision, ServiceName};
 use crate::lease::skew::SkewVerdict;
-use crate::role::observe::Run;
+use crate::role::observe::{Run, Sight};
 use crate::spec::{ServiceSpec, TopologyKind};
 use crate::state::role::row::ServiceRole;
 use crate::time::{Micros, Reading};
@@ -78,8 +80,6 @@ pub(super) const NO_FAILOVER: &str = "no failover: ";
 
 /// A command that was proposed and has not changed the row is proposed again after this long.
 const PROPOSE_AGAIN: Micros = Micros::from_ms(500);
-/// How often memories of services that are gone are dropped.
-const TIDY_EACH: Micros = Micros::from_ms(1_000);
 /// A leader looks at facts only after it has collected them for this long: relays repeat theirs at
 /// once, an agent reports when it attaches, and one whose node went with the old leader has had the whole
 /// election to come back. Silence means something by then; and it is never enough by itself, another
@@ -91,9 +91,8 @@ pub const FACTS_AFTER: Micros = Micros::from_ms(300);
 pub struct Roles {
     term: Option<u64>,
     since: Reading,
-    services: BTreeMap<ServiceName, Memory>,
-    /// When memories of services that are gone were dropped last.
-    tidied: Reading,
+    services: BTreeMap<ServiceName, Box<Memory>>,
+    queue: queue::Queue,
     /// The timeout of this node's fence hook in milliseconds; `None`: it has none.
     hook_ms: Option<u64>,
 }
@@ -103,6 +102,10 @@ pub struct Roles {
 struct Memory {
     /// The service needs no look until this is over.
     rest: Option<calm::Rest>,
+    /// Its place in the queue of looks.
+    due_us: u64,
+    /// It does not rest, and nothing suggests that it needs a role change.
+    only_waits: bool,
     /// When its agents were last called.
     called: Option<Reading>,
     /// The row's revision and instant of the last proposal.
@@ -200,67 +203,60 @@ impl Roles {
         Self { hook_ms: timeout_ms, ..Self::default() }
     }
 
-    /// What to propose now, at most one command per service.
+    /// What to propose now, at most one command per service. It reads the rows of each service.
     pub fn decide(&mut self, view: &View<'_>) -> Decision {
+        self.decide_after(view, Touched::All)
+    }
+
+    /// The same, for a caller that knows which rows have changed since its last call. It reads only those
+    /// services, and those with news or at the end of their rest.
+    pub fn decide_after(&mut self, view: &View<'_>, touched: Touched) -> Decision {
         let mut decision = Decision::default();
-        let Some(term) = view.term else {
-            self.term = None;
-            self.services.clear();
+        let is_new = self.term != view.term;
+        if is_new {
+            *self = Self { term: view.term, since: view.now, ..Self::with_hook(self.hook_ms) };
+        }
+        if view.term.is_none() {
             return decision;
-        };
-        if self.term != Some(term) {
-            self.term = Some(term);
-            self.since = view.now;
-            self.services.clear();
         }
-        let has_facts = view.now.since(self.since) >= FACTS_AFTER
-            && !matches!(view.skew, SkewVerdict::Differs { .. });
         let dark = OnceCell::new();
-        let roles = view.state.roles();
-        if view.now.since(self.tidied) >= TIDY_EACH {
-            self.tidied = view.now;
-            self.services.retain(|name, _| roles.contains_key(name));
-        }
-        // Each role has a service, and both are in the order of their names.
-        let mut services = view.state.services().iter();
-        for (name, role) in roles {
-            let Some((_, service)) = services.find(|(of, _)| *of == name) else { continue };
-            if service.quarantine.is_some() || service.spec.topology != TopologyKind::ActivePassive
-            {
-                continue;
+        for name in self.due(view, if is_new { Touched::All } else { touched }) {
+            let mut memory = self.take_out(&name);
+            let rows = view.state.services().get(&name).zip(view.state.roles().get(&name));
+            let Some((service, role)) = rows else { continue };
+            let (spec, seen) = (&service.spec, calm::Seen::now(view, &name, service, role));
+            let is_led =
+                service.quarantine.is_none() && spec.topology == TopologyKind::ActivePassive;
+            if is_led && !memory.rests(seen, view.now) {
+                let has_facts = self.has_facts(view, spec, role);
+                let (name, dark, hook_ms) = (&name, &dark, self.hook_ms);
+                let memory = &mut *memory;
+                Look { view, name, spec, role, has_facts, dark, memory, hook_ms }
+                    .take(seen, &mut decision);
             }
-            let seen = calm::Seen::now(view, name, service, role);
-            let memory = match self.services.get_mut(name) {
-                Some(memory) if memory.rests(seen, view.now) => continue,
-                Some(memory) => memory,
-                None => self.services.entry(name.clone()).or_default(),
-            };
-            let look = Look {
-                view,
-                name,
-                spec: &service.spec,
-                role,
-                has_facts,
-                dark: &dark,
-                memory,
-                hook_ms: self.hook_ms,
-            };
-            look.take(seen, &mut decision);
+            self.put_back(name, memory, is_led.then_some(view.now));
         }
         decision
     }
-}
 
-impl Roles {
-    /// The time until the next look is due, unless rows or facts change.
-    pub fn next_look(&self, now: Reading) -> Micros {
-        let left = |memory: &Memory| memory.rest.map_or(Micros(0), |rest| rest.left(now));
-        self.services.values().map(left).min().unwrap_or(Micros(0))
-    }
-
-    /// What the last look found of each primary.
-    pub fn verdicts(&self) -> impl Iterator<Item = verdict::Verdict> + '_ {
-        self.services.values().filter_map(|memory| memory.found)
+    /// Whether this leader may read silence. It need not wait [`FACTS_AFTER`] for the agent of a primary that
+    /// each standby has given up: only for the time that any agent gets to reconnect.
+    fn has_facts(&self, view: &View<'_>, spec: &ServiceSpec, role: &ServiceRole) -> bool {
+        let is_given_up = |sight: &Sight| {
+            let is_long = sight.answered_ms.is_some_and(|ms| ms >= verdict::SIGHT_SILENT_MS);
+            sight.refused || sight.has_failed() && is_long
+        };
+        let is_missed = |holder| {
+            verdict::all_others(spec, &spec.name, holder, view.facts, view.now, is_given_up)
+        };
+        // A restart in place looks the same to the standbys.
+        let is_meant = || view.state.upkeep().get(&spec.name).is_some_and(|it| it.permit.is_some());
+        let led = view.now.since(self.since);
+        !matches!(view.skew, SkewVerdict::Differs { .. })
+            && (led >= FACTS_AFTER
+                || led >= verdict::LOST_AFTER
+                    && role.holder.as_ref().is_some_and(is_missed)
+                    && !is_meant())
     }
 }
 
@@ -274,6 +270,8 @@ impl Look<'_> {
         let verdict = self.with_way_back(verdict);
         let has_doubt = self.has_doubt();
         self.memory.rest = self.rest(&verdict, seen).filter(|_| !has_doubt);
+        self.memory.only_waits =
+            self.memory.rest.is_none() && !has_doubt && !matches!(verdict, Action::Do(..));
         if has_doubt && self.calls() {
             decision.calls.push(self.name.clone());
         }

@@ -30,6 +30,7 @@ mod permits;
 mod plans;
 mod problems;
 mod promotions;
+mod queue;
 mod regions;
 mod restarts;
 mod rights;

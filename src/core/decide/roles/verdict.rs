@@ -14,7 +14,7 @@ use crate::reason;
 use crate::reason::Reason;
 use crate::reason::fields_as_text;
 use crate::role::condition::ConditionKind;
-use crate::role::observe::{Observation, Probe, Run};
+use crate::role::observe::{Observation, Probe, Run, Sight};
 use crate::spec::ServiceSpec;
 use crate::time::{Micros, Reading};
 
@@ -22,14 +22,14 @@ pub use crate::agent::calm::SILENT_AFTER;
 pub use crate::decide::facts::is_fresh;
 
 /// A connection that broke is not reopened within this long: its agent is gone, not reconnecting.
-const LOST_AFTER: Micros = Micros::from_ms(60);
+pub(super) const LOST_AFTER: Micros = Micros::from_ms(60);
 /// A walreceiver that heard nothing for this long does not speak for its sender, whatever it says: a dead
 /// host sends no FIN.
 const RECEIVER_SILENT_MS: u64 = 900;
 /// A neighbour that did not answer for this long does not see us either. A calm agent tries its
 /// neighbours and reports each 290 ms, so a living one looks up to 580 ms old. Where that is exceeded, its
 /// WAL still speaks for it.
-const SIGHT_SILENT_MS: u64 = 600;
+pub(super) const SIGHT_SILENT_MS: u64 = 600;
 /// An agent looks at its walreceiver this often at least, so a reported silence may be too short by this
 /// much.
 const LOOK_MS: u64 = 300;
@@ -137,6 +137,24 @@ fn is_gone(fact: &Fact, now: Reading) -> bool {
     fact.age(now) > fact.silent_after() || fact.lost.is_some_and(|at| now.since(at) >= LOST_AFTER)
 }
 
+/// Whether there are other instances, and each has a fresh report whose sight of `primary` passes `test`.
+pub(super) fn all_others(
+    spec: &ServiceSpec,
+    service: &ServiceName,
+    primary: &InstanceName,
+    facts: &Facts,
+    now: Reading,
+    test: impl Fn(&Sight) -> bool,
+) -> bool {
+    let mut others = spec.instances.iter().filter(|other| other.name != *primary).peekable();
+    others.peek().is_some()
+        && others.all(|other| {
+            let fact = facts.of(service, &other.name).filter(|fact| is_fresh(fact, now));
+            let mut sights = fact.iter().flat_map(|fact| &fact.observation.sights);
+            sights.any(|sight| sight.instance == *primary && test(sight))
+        })
+}
+
 /// What the facts say of `primary`.
 pub fn of(
     spec: &ServiceSpec,
@@ -148,7 +166,11 @@ pub fn of(
     let Some(fact) = facts.of(service, primary) else {
         return absent(spec, service, primary, facts, now);
     };
-    if is_gone(fact, now) {
+    // An agent that reconnects could only confirm that a server which ran has gone.
+    let has_died = fact.lost.is_some()
+        && fact.observation.run == Run::Primary
+        && all_others(spec, service, primary, facts, now, |sight| sight.refused);
+    if has_died || is_gone(fact, now) {
         return absent(spec, service, primary, facts, now);
     }
     if fact.lost.is_some() {

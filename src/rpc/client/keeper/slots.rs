@@ -15,6 +15,8 @@ use crate::pb::v1::election_service_client::ElectionServiceClient;
 
 /// A node whose stream broke gets another one after this.
 const REOPEN_AFTER: Duration = Duration::from_millis(250);
+/// The same for a node that is still away while a majority answers. A fleet must not dial it without pause.
+const SPARE_AFTER: Duration = Duration::from_secs(3);
 
 impl Task {
     /// Makes the node of the agent's stream the one in use: it is near, and reports and renewals then share
@@ -39,10 +41,35 @@ impl Task {
         }
     }
 
-    pub(super) fn drop_slot(&mut self, at: usize) {
+    /// A stream has brought a committed answer. One that was only late is of use again.
+    pub(super) fn committed_through(&mut self, id: u64) {
+        if let Some(slot) = self.slots.first().filter(|slot| slot.id == id) {
+            self.nodes.renewed(&slot.address);
+            // The stream in use works, so no answer of the others matters.
+            self.late.clear();
+        } else if let Some(at) = self.late.iter().position(|slot| slot.id == id) {
+            let slot = self.late.remove(at);
+            if self.nodes.home().is_some_and(|(_, home)| home.address == slot.address) {
+                self.stays_until = Instant::now();
+            }
+            if self.slots.iter().all(|other| other.address != slot.address) {
+                self.slots.push(slot);
+            }
+        }
+    }
+
+    pub(super) fn take_slot(&mut self, at: usize) -> Slot {
         let slot = self.slots.remove(at);
         self.clocks.forget(slot.id);
-        self.broken.insert(slot.address.clone(), Instant::now() + REOPEN_AFTER);
+        let (now, answering) = (Instant::now(), self.slots.iter().filter(|it| it.has_answered));
+        if !slot.has_answered && answering.count() > self.nodes.all().len() / 2 {
+            self.broken.insert(slot.address.clone(), now + SPARE_AFTER);
+        } else {
+            // The nodes that were spare may be needed now.
+            self.broken.retain(|_, until| *until <= now + REOPEN_AFTER);
+            self.broken.insert(slot.address.clone(), now + REOPEN_AFTER);
+        }
+        slot
     }
 
     /// Until when no node is to be tried, if that is so of all of them.

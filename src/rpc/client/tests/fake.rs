@@ -42,6 +42,8 @@ pub enum Mode {
     Refuses,
     /// Answers renewals with RESEND: alive, but cut off from the others.
     CutOff,
+    /// Answers renewals after a client has given up the wait.
+    Overloaded,
 }
 
 /// What all nodes agree about.
@@ -337,9 +339,16 @@ impl ElectionService for Node {
                     _ => {}
                 }
                 let message = message.ok()?;
+                if mode == Mode::Overloaded && !message.renewals.is_empty() {
+                    tokio::time::sleep(std::time::Duration::from_millis(450)).await;
+                }
                 let renewed = message.renewals.iter().map(|r| node.renew(r, &mode)).collect();
                 let clock = (message.probe != 0).then(|| node.read_clock(message.probe));
-                (mode != Mode::LosesAcks).then_some(Ok(v1::KeepAliveResponse { renewed, clock }))
+                (mode != Mode::LosesAcks).then_some(Ok(v1::KeepAliveResponse {
+                    renewed,
+                    clock,
+                    warns: false,
+                }))
             }
         });
         Ok(Response::new(answers.boxed()))

@@ -186,6 +186,16 @@ async fn a_silent_or_cut_off_node_is_left_before_the_lease_is_in_danger() {
 }
 
 #[tokio::test]
+async fn a_lease_outlasts_nodes_that_all_answer_late() {
+    let fake = Fake::start(3).await;
+    let ask = SessionOptions { ttl: Duration::from_secs(3), ..SessionOptions::default() };
+    let session = Session::open(&fake.any(), ask).await.unwrap();
+    let lease = win(&session).await;
+    fake.all(&Mode::Overloaded);
+    assert!(tokio::time::timeout(Duration::from_secs(4), lease.lost()).await.is_err());
+}
+
+#[tokio::test]
 async fn a_session_that_the_cluster_ended_takes_its_leases_with_it() {
     let fake = Fake::start(2).await;
     let session = open(&fake).await;

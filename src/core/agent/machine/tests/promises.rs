@@ -199,6 +199,7 @@ impl Rig {
                     grant: MARK,
                     standing: Standing::Held,
                     deadline: Some((self.number, now.plus(lasts))),
+                    heard_until: Some(now.plus(lasts)),
                     if_renewed: now,
                     renewed_at: Some(now),
                     promised: None,

@@ -93,6 +93,7 @@ pub struct Bench {
     pub proposed: Vec<String>,
     pub lines: Vec<String>,
     pub roles: Roles,
+    pub touched: super::super::Touched,
     pub moves: Moves,
     /// What the holder promises in its renewals.
     pub promises: crate::role::Promises,
@@ -120,6 +121,7 @@ impl Bench {
             proposed: Vec::new(),
             lines: Vec::new(),
             roles: Roles::default(),
+            touched: Default::default(),
             moves: Moves::default(),
             promises: Default::default(),
             run: Nonce(0),
@@ -232,6 +234,7 @@ impl Bench {
             Entry::at_level(self.state.level(), WallMs(self.now), by.clone(), None, &command)
                 .encode();
         let applied = self.state.apply(self.state.revision().next(), &entry);
+        self.touched.note(&applied);
         // `apply` has checked the rows that it touched. Each tick has three renewals, and a check of all rows
         // after each of them would take a third of the tests' time.
         if !matches!(command, Command::Session(SessionCommand::Renew { .. })) {
@@ -303,7 +306,7 @@ impl Bench {
             now: at(self.now),
             wall: WallMs(self.now),
         };
-        let mut decision = self.roles.decide(&view);
+        let mut decision = self.roles.decide_after(&view, self.touched.take());
         decision.commands.extend(self.moves.decide(&view).commands);
         for command in &decision.commands {
             let text = format!("{command:?}");

@@ -3,11 +3,14 @@
 use super::bench::*;
 use crate::agent::instruct::{Rows, instruction};
 use crate::command::{Command, WorkCommand};
+use crate::decide::expiry::{self, Expiry};
 use crate::id::SessionId;
+use crate::lease::skew::SkewVerdict;
+use crate::lease::{NodeClock, Rules};
 use crate::role::WorkKind;
 use crate::role::observe::{Observation, Run, Sight};
-use crate::spec::Mode;
-use crate::state::version::{FEATURE_LEVEL, REST_LEVEL};
+use crate::spec::{Mode, ServiceSpec, TooFewSync};
+use crate::state::version::{FEATURE_LEVEL, RARE_LEVEL, REST_LEVEL};
 
 /// All agents have said 700 ms ago that they rest.
 fn resting() -> Bench {
@@ -112,4 +115,46 @@ fn agents_leave_out_beats_only_where_calls_and_leases_allow_it() {
     let mut fenced = Bench::established_at(spec(Mode::Quorum), FEATURE_LEVEL);
     fenced.switchover(None);
     assert_eq!(allowed(&fenced), [0, 0]);
+}
+
+#[test]
+fn only_a_standby_renews_rarely_and_only_a_primary_without_a_lapse_compares_rarely() {
+    let of = |change: fn(&mut ServiceSpec), level| {
+        let mut spec = spec(Mode::Quorum);
+        change(&mut spec);
+        let rows = Rows::of(&Bench::established_at(spec, level).state, &service());
+        let [a, b] = ["a", "b"].map(|who| instruction(&rows, &name(who), SessionId(0)).unwrap());
+        assert!(!a.renews_rarely && !b.compares_rarely);
+        (a.compares_rarely, b.renews_rarely)
+    };
+    assert_eq!(of(|_| {}, FEATURE_LEVEL), (true, true));
+    assert_eq!(of(|_| {}, RARE_LEVEL - 1), (true, false));
+    let lapses: [fn(&mut ServiceSpec); 3] = [
+        |it| *it = spec(Mode::Lease),
+        |it| it.policy.on_too_few_sync = TooFewSync::Degrade,
+        |it| it.policy.placement.hold_limit_ms = 30_000,
+    ];
+    for (at, change) in lapses.into_iter().enumerate() {
+        assert!(!of(change, FEATURE_LEVEL).0, "change {at}");
+    }
+}
+
+#[test]
+fn reports_and_a_new_term_keep_the_sessions_of_resting_standbys_and_of_no_holder() {
+    let bench = resting();
+    let sessions = ["a", "b", "c"].map(|who| bench.role().instances[&name(who)].session);
+    let expired = |clock: &NodeClock, ms| sessions.map(|it| clock.may_expire(it, at(ms)));
+    let mut clock = NodeClock::new(Rules::LAW);
+    clock.reset(bench.state.revision(), sessions.map(|it| (it, 3_000)), at(0));
+    for (who, rest_ms) in [("a", 1_160), ("b", 1_160), ("c", 0)] {
+        let mut fact = bench.facts.of(&service(), &name(who)).unwrap().clone();
+        (fact.heard, fact.observation.rest_ms) = (at(2_000), rest_ms);
+        expiry::reported(&bench.state, &mut clock, (&service(), &name(who)), &fact);
+    }
+    assert_eq!(expired(&clock, 5_000), [true, false, true]);
+    assert_eq!(expired(&clock, 5_400), [true; 3]);
+
+    let (state, skew) = (&bench.state, SkewVerdict::Agrees);
+    Expiry::new().decide(&expiry::View { state, term: Some(2), skew, now: at(6_000) }, &mut clock);
+    assert_eq!(expired(&clock, 9_000), [true, false, false]);
 }

@@ -164,3 +164,15 @@ fn a_stream_that_broke_this_moment_says_nothing_for_60_ms() {
         assert_eq!(found(&facts), want, "{ago} ms");
     }
 }
+
+#[test]
+fn a_broken_stream_counts_at_once_only_if_the_server_refuses_each_standby() {
+    let verdict = |refused| {
+        let own = Observation { run: Run::Primary, ..Observation::default() };
+        let [b, c] = [true, refused].map(|refused| observer(None, Some(200), refused));
+        let mut facts = standbys(&[("a", own, 0), ("b", b, 0), ("c", c, 0)]);
+        facts.lost(&service(), &name("a"), at(NOW));
+        found(&facts)
+    };
+    assert_eq!([true, false].map(|it| verdict(it).calls_for_failover()), [true, false]);
+}

@@ -1,0 +1,130 @@
+//! Admits the streams of agents at a bounded rate, the most important service first.
+//!
+//! Each new stream is an entry of the log, and its agent is awake for two seconds, at five times its cost at
+//! rest. Without a bound, the agents of a lost node would overload the other nodes, whose agents would then
+//! move too. A stream that waits delays no renewal, and a small fleet never waits.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use regent_core::id::{InstanceName, ServiceName};
+use regent_core::state::State;
+use tokio::time::{Instant, sleep_until};
+
+/// Between two admissions of a node: 200 each second.
+const EVERY: Duration = Duration::from_millis(5);
+/// So many agents are admitted at once after a calm time.
+const BURST: u32 = 100;
+/// An agent gives up its attempt after 700 ms. It is refused before that, and tries the next node.
+const WAITS: Duration = Duration::from_millis(500);
+
+/// The order of admission: the least goes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Rank {
+    /// No role change waits for the agent.
+    is_calm: bool,
+    tier: u32,
+    is_standby: bool,
+}
+
+impl Rank {
+    /// The rank of an instance's agent.
+    pub fn of(state: &State, service: &ServiceName, instance: &InstanceName) -> Self {
+        let role = state.roles().get(service);
+        Self {
+            is_calm: role.is_none_or(|role| role.fence.is_none()),
+            tier: state
+                .services()
+                .get(service)
+                .map_or(u32::MAX, |it| it.spec.policy.placement.tier),
+            is_standby: role.is_none_or(|role| role.holder.as_ref() != Some(instance)),
+        }
+    }
+}
+
+/// The agents that wait at this node.
+#[derive(Debug, Default)]
+pub struct Arrivals(Mutex<Line>);
+
+#[derive(Debug, Default)]
+struct Line {
+    waiting: BTreeSet<(Rank, u64)>,
+    count: u64,
+    /// The instant at which the rate has paid for all admissions so far.
+    paid_at: Option<Instant>,
+}
+
+/// A place in the line, which is given up with the call.
+struct Place<'a>(&'a Arrivals, (Rank, u64));
+
+impl Drop for Place<'_> {
+    fn drop(&mut self) {
+        self.0.0.lock().waiting.remove(&self.1);
+    }
+}
+
+impl Line {
+    /// Admits the agent at `place`, or returns when to ask again.
+    fn admit(&mut self, place: (Rank, u64), now: Instant) -> Result<(), Instant> {
+        let paid_at = self.paid_at.map_or(now, |at| at.max(now));
+        let ahead = self.waiting.range(..place).take(2 * BURST as usize).count() as u32;
+        let owed = (paid_at - now) + EVERY * (ahead + 1);
+        if owed > EVERY * BURST {
+            return Err(now + (owed - EVERY * BURST));
+        }
+        self.paid_at = Some(paid_at + EVERY);
+        Ok(())
+    }
+}
+
+impl Arrivals {
+    /// Waits for the turn of an agent. Returns `false` if its turn does not come in time.
+    pub async fn admit(&self, rank: Rank) -> bool {
+        let until = Instant::now() + WAITS;
+        let place = {
+            let mut line = self.0.lock();
+            line.count += 1;
+            let place = (rank, line.count);
+            line.waiting.insert(place);
+            Place(self, place)
+        };
+        loop {
+            let now = Instant::now();
+            let Err(again) = self.0.lock().admit(place.1, now) else { return true };
+            if now >= until {
+                return false;
+            }
+            sleep_until(again.min(until)).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::future::join_all;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_crowd_is_admitted_at_the_rate_and_by_rank_and_a_few_agents_at_once() {
+        let (arrivals, began) = (Arrivals::default(), Instant::now());
+        let arrive = async |(is_calm, tier)| {
+            let is_in = arrivals.admit(Rank { is_calm, tier, is_standby: true }).await;
+            is_in.then(|| began.elapsed().as_millis())
+        };
+        let groups = [(true, 3, 400), (true, 0, 40), (false, 3, 10)];
+        let all =
+            groups.into_iter().flat_map(|(is_calm, tier, count)| vec![(is_calm, tier); count]);
+        let times = join_all(all.map(arrive)).await;
+        let last =
+            |range: std::ops::Range<usize>| times[range].iter().map(|it| it.unwrap_or(9_999)).max();
+        assert_eq!(last(0..100), Some(0), "the burst");
+        assert!(last(440..450) <= Some(55), "a role change goes first: {times:?}");
+        assert!(last(400..440) <= Some(255), "then the highest tier: {times:?}");
+        assert!((195..=201).contains(&times.iter().flatten().count()), "{times:?}");
+        assert!(arrivals.0.lock().waiting.is_empty());
+        tokio::time::sleep(WAITS).await;
+        assert_eq!(arrive((true, 3)).await, Some(1_000));
+    }
+}

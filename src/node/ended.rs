@@ -1,0 +1,69 @@
+//! Notices at once that the process of another node has ended.
+//!
+//! A node that is killed closes its streams, and its host refuses new connections. A silent host does
+//! neither, and is left to the timers. This only hurries an election or a verdict, and proves nothing.
+
+use std::io::ErrorKind;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use regent_core::id::NodeId;
+use regent_rpc::channel::host_port;
+use tokio::time::{sleep, timeout};
+
+use crate::context::NodeContext;
+
+/// The kernel closes the sockets of a process one by one, so its port may outlast its streams.
+const PAUSES: [Duration; 3] = [Duration::ZERO, Duration::from_millis(5), Duration::from_millis(20)];
+/// After this time the timers are as fast.
+const REFUSED_WITHIN: Duration = Duration::from_millis(300);
+
+/// Lives as long as a stream that another node has opened.
+pub(crate) struct StreamOf(Weak<NodeContext>, NodeId);
+
+impl StreamOf {
+    pub fn new(context: &Arc<NodeContext>, node: NodeId) -> Self {
+        Self(Arc::downgrade(context), node)
+    }
+}
+
+impl Drop for StreamOf {
+    fn drop(&mut self) {
+        let context = self.0.upgrade().filter(|context| !context.is_stopping());
+        if let Some(context) = context.filter(|_| tokio::runtime::Handle::try_current().is_ok()) {
+            regent_tasks::spawn(context.look_after(self.1));
+        }
+    }
+}
+
+impl NodeContext {
+    async fn look_after(self: Arc<Self>, node: NodeId) {
+        let status = self.leadership.status();
+        let Some((_, member, _)) = status.members.iter().find(|(id, ..)| *id == node) else {
+            return;
+        };
+        let matters = status.is_leader || status.leader == Some(node);
+        if !matters || timeout(REFUSED_WITHIN, refuses(&member.address)).await != Ok(true) {
+            return;
+        }
+        if status.is_leader {
+            tracing::info!(%node, "a node's port refuses connections; expecting no report from it");
+            self.observations.relay_ended(node, self.clock.now());
+        } else {
+            tracing::info!(%node, "the leader's port refuses connections; starting an election");
+            self.consensus.process_ended(node).await;
+        }
+    }
+}
+
+async fn refuses(address: &str) -> bool {
+    let Ok(address) = host_port(address) else { return false };
+    for pause in PAUSES {
+        sleep(pause).await;
+        let connected = regent_names::connect(address).await;
+        if connected.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused) {
+            return true;
+        }
+    }
+    false
+}
