@@ -81,6 +81,8 @@ impl Agent {
                 tag: order.tag,
             }
         }));
+        let next = Vec::from_iter(told.next_upstreams(me).filter_map(|it| tools.source(it).ok()));
+        tools.engine.expect_upstreams(&next, told.fence.is_some());
         tools.site.clone_from(&told.site);
         tools.discard = matches!(told.work, Some((_, WorkKind::Reinit { discard: true })));
         tools.clone_sources = told.clone_sources(me).to_vec();

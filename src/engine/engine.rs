@@ -13,7 +13,7 @@ use regent_core::role::Position;
 
 use crate::error::{ChangeError, CommitError, DiskError, SqlError};
 use crate::facts::{CleanStop, Discovery, Observation, Override, Switch};
-use crate::orders::{StartAs, StartCommand, SyncNames, Upstream};
+use crate::orders::{Source, StartAs, StartCommand, SyncNames, Upstream};
 
 /// Control over the server's processes: the fencer owns them, and the agent passes the calls on.
 #[async_trait]
@@ -154,6 +154,10 @@ pub trait Engine: Send + Sync {
         server: &dyn ServerProcess,
         within: Duration,
     ) -> Result<Position, ChangeError>;
+
+    /// Prepares [`Self::may_follow`] for these instances, and for no other. Without `begins` it only gives up
+    /// the others. It does not wait, and nothing rests on it.
+    fn expect_upstreams(&self, _sources: &[Source], _begins: bool) {}
 
     /// D16: whether `upstream` has all WAL of this running standby, or is its upstream already. A stream from
     /// another instance ends first.

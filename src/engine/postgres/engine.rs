@@ -152,6 +152,10 @@ impl Engine for Postgres {
         standby::recruit(self, postmaster, after(within)).await
     }
 
+    fn expect_upstreams(&self, sources: &[Source], begins: bool) {
+        self.early_logins.aim(&self.options, sources, begins);
+    }
+
     async fn may_follow(
         &self,
         upstream: &Upstream,

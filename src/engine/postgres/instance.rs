@@ -41,6 +41,7 @@ pub struct Postgres {
     pub(crate) canary: Lane,
     pub(crate) epoch: Lane,
     pub(crate) probe: Lane,
+    pub(crate) early_logins: super::replication::early_logins::EarlyLogins,
     /// How its processes are looked into.
     pub(crate) eyes: Mutex<Option<Eyes>>,
     pub(crate) reviewed: Mutex<LastReview>,
@@ -71,6 +72,7 @@ impl Postgres {
             programs,
             of_source: OnceLock::new(),
             turn: Arc::default(),
+            early_logins: Default::default(),
             monitor: PersistentSession::new(AGENT, For::Facts),
             slots: PersistentSession::new(REPLICATION, For::Facts),
             drafts: Drafts::default(),

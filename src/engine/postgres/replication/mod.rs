@@ -1,6 +1,7 @@
 //! Streaming replication: standbys, promotion, `synchronous_standby_names`, and slots.
 
 pub(super) mod canary;
+pub(crate) mod early_logins;
 pub(super) mod identify_system;
 pub(super) mod logical_slots;
 pub(super) mod outside;

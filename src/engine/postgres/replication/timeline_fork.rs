@@ -38,7 +38,7 @@ pub(crate) async fn may_follow(
     }
     let source = Source { host: upstream.host.clone(), port: upstream.port };
     let open = async {
-        let opened = timeout_at(by, Stream::open(&pg.options, &source)).await;
+        let opened = timeout_at(by, pg.early_logins.take(&pg.options, &source)).await;
         opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     };
     let ended = standby::end_of_stream(pg, !on_disk.is_empty(), postmaster, by);
