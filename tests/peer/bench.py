@@ -14,6 +14,7 @@ from pathlib import Path
 
 import clients
 import load
+import pooled
 import rest
 import verbs
 from cluster import Cluster, Failed, run, say
@@ -21,7 +22,7 @@ from patroni_cluster import Patroni
 from regent_cluster import Regent
 from table import Comparison
 
-PARTS = ["rest", "load", "failovers", "fleet", "nodes", "routes"]
+PARTS = ["rest", "load", "pgbouncer", "failovers", "fleet", "nodes", "routes"]
 # The name, the default, the least value and the meaning.
 NUMBERS = [
     ("rest-seconds", 60, 1, "rest: each of its two windows"),
@@ -32,6 +33,8 @@ NUMBERS = [
     ("clients", 100, 1, "load: busy clients in a role change"),
     ("switchovers", 5, 0, "load: switchovers"),
     ("kills", 5, 0, "load: killed hosts"),
+    ("eager", 0, 0, "load: further clients, which try to log in throughout a role change"),
+    ("pooled-switchovers", 20, 1, "pgbouncer: switchovers"),
     ("watch-seconds", 15, 1, "load: time for the throughput to recover"),
     ("peer-runs", 20, 1, "load: most pairs, switchovers and kills of Patroni and of --also"),
     ("runs", 5, 1, "failovers, routes: runs of each fault"),
@@ -115,8 +118,8 @@ class Run:
                 table.add(cluster.name, load.overhead(cluster, options.pair_clients, pairs, options.pair_seconds))
         for fault in ["switchover"] * min(options.switchovers, most) + ["killed host"] * min(options.kills, most):
             with self.step(f"{cluster.name}: {fault}"):
-                samples = load.role_change(cluster, fault, options.clients, options.watch_seconds, options.warm)
-                table.add(cluster.name, samples)
+                how = options.clients, options.watch_seconds, options.warm, options.eager
+                table.add(cluster.name, load.role_change(cluster, fault, *how))
 
     def compare(self) -> None:
         parts = self.options.parts
@@ -141,6 +144,17 @@ class Run:
         finally:
             table.show()
 
+    def pgbouncer(self) -> None:
+        subprocess.run(["scripts/need-pgbouncer"], check=True, stdout=sys.stderr)
+        regent, options, table = self.regent, self.options, Comparison([self.regent.name])
+        try:
+            regent.up(load.SETTINGS)
+            clients.initialise(regent, options.scale)
+            table.add(regent.name, pooled.switchovers(regent, options.clients, options.pooled_switchovers))
+        finally:
+            regent.down()
+            table.show()
+
     def failovers(self) -> None:
         table = Comparison([regent.name for regent in self.regents])
         for regent in self.regents:
@@ -159,6 +173,9 @@ class Run:
             print(f"- {regent.name}: {run(regent.binary, '--version').strip()}", flush=True)
         if "rest" in parts or "load" in parts:
             self.compare()
+        if "pgbouncer" in parts:
+            with self.step("switchovers behind PgBouncer"):
+                self.pgbouncer()
         if "failovers" in parts:
             self.failovers()
         for part in verbs.fleet, verbs.nodes, verbs.routes:

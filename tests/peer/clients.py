@@ -2,6 +2,7 @@
 
 import itertools
 import os
+import random
 import subprocess
 import threading
 import time
@@ -15,6 +16,8 @@ from cluster import Cluster, Failed, wait_for
 
 # The pace of the writer of `regent bench failover`.
 EVERY_S = 0.005
+# The mean pause of an eager client between two attempts.
+RETRY_S = 0.1
 RUN_NUMBERS = itertools.count(1)
 
 
@@ -34,10 +37,10 @@ def initialise(cluster: Cluster, scale: int) -> None:
 class Pgbench:
     """pgbench logs all its clients in before the first transaction, and ends when they have lost their sessions."""
 
-    def __init__(self, cluster: Cluster, port: int, client_count: int) -> None:
+    def __init__(self, cluster: Cluster, port: int, client_count: int, protocol: str = "prepared") -> None:
         self.cluster, self.run = cluster, next(RUN_NUMBERS)
         self.output = cluster.directory / f"pgbench-{self.run}.out"
-        words = [str(cluster.bin_dir / "pgbench"), "-n", "-f", "pgbench.sql", "-M", "prepared", "-j2", "-T86400"]
+        words = [str(cluster.bin_dir / "pgbench"), "-n", "-f", "pgbench.sql", "-M", protocol, "-j2", "-T86400"]
         words += [f"-c{client_count}", f"-Drun={self.run}", "-l", f"--log-prefix=acks-{self.run}", cluster.dsn(port)]
         env = os.environ | {"PGPASSWORD": cluster.password}
         with self.output.open("w") as output:
@@ -113,3 +116,32 @@ class Writer:
     def lost_count(self) -> int:
         there = {row[0] for row in self.cluster.sql(f"SELECT id FROM written WHERE run = {self.run}")}
         return sum(ack.id not in there for ack in self.acks)
+
+
+class Eager:
+    """Clients that try all instances from the end of their sessions on, as a pool of an application does."""
+
+    def __init__(self, cluster: Cluster, port: int, count: int) -> None:
+        self.cluster, self.closed = cluster, threading.Event()
+        self.threads = [threading.Thread(target=self.reconnect, daemon=True) for _ in range(count)]
+        self.watched = cluster.connect(port)
+        self.broke = threading.Event()
+        for thread in threading.Thread(target=self.watch, daemon=True), *self.threads:
+            thread.start()
+
+    def watch(self) -> None:
+        with suppress(psycopg.Error), self.watched:
+            while not self.closed.is_set():
+                self.watched.execute("SELECT pg_sleep(1)")
+        self.broke.set()
+
+    def reconnect(self) -> None:
+        self.broke.wait()
+        while not self.closed.wait(random.uniform(0, 2 * RETRY_S)):
+            with suppress(psycopg.Error), self.cluster.connect():
+                return
+
+    def close(self) -> None:
+        self.closed.set()
+        for thread in self.threads:
+            thread.join(10)

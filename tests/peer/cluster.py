@@ -1,5 +1,7 @@
 """What the measurements need of a contender: three coordinators, and three instances with their managers."""
 
+import random
+import socket
 import subprocess
 import sys
 import time
@@ -45,6 +47,16 @@ def wait_for(what: str, holds: Callable[[], object], every_s: float = 0.2) -> No
                 return
         time.sleep(every_s)
     raise Failed(f"waited {PATIENCE_S} s for {what}")
+
+
+def free_ports(count: int) -> list[int]:
+    """These are below the ports of outgoing connections, which could take the port of a killed server."""
+    found: set[int] = set()
+    while len(found) < count:
+        with socket.socket() as probe, suppress(OSError):
+            probe.bind((HOST, random.randrange(12_000, 20_000)))
+            found.add(probe.getsockname()[1])
+    return sorted(found)
 
 
 class Cluster(ABC):

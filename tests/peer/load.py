@@ -10,7 +10,7 @@ from itertools import pairwise
 from signal import SIGKILL
 
 import psycopg
-from clients import Pgbench, Writer
+from clients import Eager, Pgbench, Writer
 from cluster import UNDISTURBED_S, Cluster, Failed, wait_for
 from processes import ms_each_second, send
 from table import Samples
@@ -60,7 +60,7 @@ def warm(cluster: Cluster, standby: int) -> None:
         session.execute("SELECT count(aid) FROM pgbench_accounts")
 
 
-def role_change(cluster: Cluster, fault: str, client_count: int, watch_s: float, warms: bool) -> Samples:
+def role_change(cluster: Cluster, fault: str, client_count: int, watch_s: float, warms: bool, eager: int) -> Samples:
     """The busy clients reconnect when the writer has found the new primary, so their logins are not in the gap."""
     cluster.heal()
     old = cluster.primary()
@@ -73,6 +73,8 @@ def role_change(cluster: Cluster, fault: str, client_count: int, watch_s: float,
         # The random part varies the phase of the managers' timers.
         time.sleep(UNDISTURBED_S + random.random())
         before.check()
+        if eager:
+            stack.enter_context(closing(Eager(cluster, old, eager)))
         pool = stack.enter_context(ThreadPoolExecutor())
         fault_at = time.time()
         if fault == "switchover":

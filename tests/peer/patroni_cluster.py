@@ -2,10 +2,8 @@
 
 import json
 import os
-import random
 import secrets
 import shutil
-import socket
 import subprocess
 import sys
 import urllib.request
@@ -15,7 +13,7 @@ from signal import SIGKILL, SIGQUIT
 from typing import Any
 
 import psycopg
-from cluster import HOST, Cluster, run, wait_for
+from cluster import HOST, Cluster, free_ports, run, wait_for
 from processes import send, tree
 from psutil import Error, Process, wait_procs
 
@@ -30,16 +28,6 @@ AS_IN_A_LAB = {
     "wal_retrieve_retry_interval": "100ms",
 }
 WITHOUT_PROXY = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-
-
-def free_ports(count: int) -> list[int]:
-    """These are below the ports of outgoing connections, which could take the port of a killed server."""
-    found: set[int] = set()
-    while len(found) < count:
-        with socket.socket() as probe, suppress(OSError):
-            probe.bind((HOST, random.randrange(12_000, 20_000)))
-            found.add(probe.getsockname()[1])
-    return sorted(found)
 
 
 def http(port: int, path: str, body: object = None) -> str:

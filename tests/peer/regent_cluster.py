@@ -57,6 +57,13 @@ class Regent(Cluster):
     def switch_over(self, port: int) -> None:
         self.operate("switchover")
 
+    def await_routers(self) -> None:
+        """A switchover then waits until each router has paused its clients."""
+        shown = self.lab("exec", "--", "services", "show", self.made["service"], "-o", "toml")
+        file = self.directory / "service.toml"
+        file.write_text(f"{shown}\n[policy.await_routers]\npercent = 100\n")
+        self.lab("exec", "--", "services", "apply", "--file", file)
+
     def heal(self) -> None:
         self.lab("heal")
 

@@ -15,6 +15,8 @@ from regent_cluster import Regent
 from table import Samples, head, line, number
 
 FAULTS = ["postmaster", "host", "switchover", "freeze", "freeze-postmaster", "leader-and-host", "coordinators", "drop"]
+# The primary's host also runs a node, as on the install page.
+FAULTS += [f"{fault}+{role}" for fault in ("host", "drop") for role in ("follower", "leader")]
 NODE_LOADS = [
     "proclaim --clients 1 --leader-only",
     "proclaim --clients 64 --leader-only",
@@ -92,13 +94,15 @@ def fleet(regent: Regent, options: Namespace) -> None:
     with lab(regent, "--nodes-only"), bench(regent.binary, regent, command) as report:
         for size in report["rows"]:
             line(str(size.pop("services")), flat(size))
+        line("the leader of the largest fleet is killed", flat(report.get("node")))
         line("a silent zone of the largest fleet", flat(report.get("zone")))
 
 
 def failovers(driver: Path, regent: Regent, faults: list[str], run_count: int) -> Samples:
-    with lab(regent, "--haproxy", "off", *(["--network"] if "drop" in faults else [])):
+    with lab(regent, "--haproxy", "off", *(["--network"] if any("drop" in fault for fault in faults) else [])):
         for fault in faults:
-            command = f"failover --fault {fault} --runs {run_count} --undisturbed {UNDISTURBED_S}s"
+            words = fault.replace("+", " --with-node ")
+            command = f"failover --fault {words} --runs {run_count} --undisturbed {UNDISTURBED_S}s"
             with bench(driver, regent, command) as report:
                 for one in report["each"]:
                     yield f"`{fault}`: gap, s", one["gap_ms"] / 1000 if one["resumed"] else float("inf")

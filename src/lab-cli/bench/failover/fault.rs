@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
-use regent_lab::Lab;
+use regent_core::id::NodeId;
 use regent_lab::databases::{DatabaseError, LabInstance, owned, signal_host};
 use regent_lab::network::{CLIENT_NAME, Cut, NetworkError};
 use regent_lab::process::Fault as Signal;
+use regent_lab::{Lab, LabNode};
+use regent_rpc::client::Client;
 
+use crate::connect::from_call;
 use crate::error::{CliError, Context as _, Outcome};
 use crate::lab::{Operator, connect, from_lab};
 
@@ -37,7 +40,51 @@ pub enum Fault {
     CutOne,
 }
 
+/// The role of the node that fails with the primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum NodeRole {
+    /// It follows, as after the leader has left the primary's zone
+    Follower,
+    /// It leads
+    Leader,
+}
+
+impl NodeRole {
+    /// Gives the node in the zone of `primary` this role, and returns it.
+    ///
+    /// # Errors
+    /// The lab has no such node, or no majority without it.
+    pub async fn seat(self, lab: &Lab, client: &Client, primary: &LabInstance) -> Outcome<LabNode> {
+        let is_beside =
+            |node: &&LabNode| (&node.region, &node.zone) == (&primary.region, &primary.zone);
+        let (beside, other) =
+            (lab.nodes.iter().find(is_beside), lab.nodes.iter().rfind(|it| !is_beside(it)));
+        let Some((beside, other)) = beside.zip(other).filter(|_| lab.nodes.len() >= 3) else {
+            return Err(CliError::usage("cannot take a node away with the primary")
+                .hint("make a lab of 3 or 5 nodes, with no more instances than nodes"));
+        };
+        let leader = if self == Self::Leader { beside } else { other };
+        let moved = client.transfer_leader(Some(NodeId(leader.id))).await;
+        moved.map_err(|error| from_call("transfer the leadership", &error))?;
+        Ok(beside.clone())
+    }
+}
+
 impl Fault {
+    /// Does it to the primary's host and to the node `beside` it.
+    ///
+    /// # Errors
+    /// It could not be done.
+    pub fn inject_with(self, lab: &Lab, primary: &LabInstance, beside: &LabNode) -> Outcome {
+        if self == Self::Drop {
+            cut_all(lab, &[primary.id.clone(), beside.machine()], &[])?;
+        }
+        let signal = if self == Self::Freeze { Signal::Freeze } else { Signal::Kill };
+        regent_lab::signal(beside, signal)
+            .map_err(|error| from_lab("cannot stop a node", error))?;
+        host(lab, primary, signal)
+    }
+
     /// As on the command line.
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -145,17 +192,21 @@ fn failed(error: DatabaseError) -> CliError {
 
 /// Cuts the primary's machine off from all others except `kept`.
 fn cut(lab: &Lab, primary: &LabInstance, kept: &[&String]) -> Outcome {
+    cut_all(lab, std::slice::from_ref(&primary.id), kept)
+}
+
+fn cut_all(lab: &Lab, machines: &[String], kept: &[&String]) -> Outcome {
     let what = "cannot drop the primary's packets";
     let failed = |error: NetworkError| from_lab(what, error.into());
     let network = lab.network.as_ref().ok_or(NetworkError::None).map_err(failed)?;
     let others = network.machines.iter().map(|machine| &machine.name);
-    let from = others
-        .filter(|name| **name != primary.id && !kept.contains(name))
+    let from: Vec<_> = others
+        .filter(|name| !machines.contains(name) && !kept.contains(name))
         .cloned()
         .chain([CLIENT_NAME.to_owned()])
         .collect();
-    let cut = Cut { who: primary.id.clone(), from, one_way: false };
-    network.cut(&[cut]).map(|_| ()).map_err(failed)
+    let cut = |who: &String| Cut { who: who.clone(), from: from.clone(), one_way: false };
+    network.cut(&Vec::from_iter(machines.iter().map(cut))).map(|_| ()).map_err(failed)
 }
 
 fn host(lab: &Lab, primary: &LabInstance, signal: Signal) -> Outcome {

@@ -27,7 +27,7 @@ use crate::context::Context;
 use crate::error::{CliError, Outcome};
 use crate::lab;
 use crate::render::progress;
-use fault::Fault;
+use fault::{Fault, NodeRole};
 use run::Run;
 
 /// Options of `bench failover`.
@@ -49,6 +49,9 @@ pub struct Args {
     /// What is done to the primary
     #[arg(long, value_enum, default_value_t)]
     pub fault: Fault,
+    /// The node in the primary's zone fails with it, as on a host that runs both (host, freeze, drop)
+    #[arg(long, value_enum, value_name = "ROLE")]
+    pub with_node: Option<NodeRole>,
     /// For `--fault switchover`: the regions that the runs move the primary to, in turn
     #[arg(long, value_name = "us,eu", value_delimiter = ',')]
     pub to_region: Vec<String>,
@@ -116,6 +119,12 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
             .because("only a switchover takes --to-region")
             .hint("add `--fault switchover`"));
     }
+    if args.with_node.is_some() && !matches!(args.fault, Fault::Host | Fault::Freeze | Fault::Drop)
+    {
+        return Err(CliError::usage("cannot measure a failover")
+            .because("only the loss of a whole host takes --with-node")
+            .hint("use `--fault host`, `freeze` or `drop`"));
+    }
     let mut opened = lab::open(&args.dir)?;
     let Some(databases) = opened.databases.clone() else {
         return Err(CliError::usage("cannot measure a failover")
@@ -125,10 +134,10 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     args.through.access(&databases)?;
     args.fault.check(&opened, databases.instances.len())?;
     let bar = progress::count(context.out, "runs", args.runs as u64);
-    let mut runs = Vec::new();
+    let (mut runs, admin) = (Vec::new(), super::declared::client(context, &opened)?);
     let mut regions = args.to_region.iter().map(String::as_str).cycle();
     for _ in 0..args.runs {
-        runs.push(run::once(&mut opened, &args, regions.next()).await?);
+        runs.push(run::once(&mut opened, &admin, &args, regions.next()).await?);
         bar.inc(1);
         bar.set_message(format!("rows lost {}", lost(&runs)));
     }

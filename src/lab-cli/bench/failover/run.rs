@@ -6,6 +6,7 @@ use regent_core::spec::Mode;
 use regent_lab::Lab;
 use regent_lab::databases::{REDUNDANT, wait_redundant};
 use regent_lab::writer::{Ledger, Pace, Prober, Summary, Table, Verdict, Writer, verify};
+use regent_rpc::client::Client;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
@@ -82,7 +83,12 @@ impl Run {
 }
 
 /// Does it once. The lab is well before and after.
-pub async fn once(lab: &mut Lab, args: &Args, to_region: Option<&str>) -> Outcome<Run> {
+pub async fn once(
+    lab: &mut Lab,
+    admin: &Client,
+    args: &Args,
+    to_region: Option<&str>,
+) -> Outcome<Run> {
     let not_well = |error| from_lab("the lab is not well", error);
     let view =
         wait_redundant(lab, REDUNDANT, &|_| {}).await.map_err(|error| not_well(error.into()))?;
@@ -107,12 +113,17 @@ pub async fn once(lab: &mut Lab, args: &Args, to_region: Option<&str>) -> Outcom
     if args.fault.wants_prober() {
         probed.create(&access, LONGEST).await.or_internal(|| "cannot make a table".to_owned())?;
     }
+    let beside = match args.with_node {
+        Some(role) => Some(role.seat(lab, admin, primary).await?),
+        None => None,
+    };
     warm(&writer, args.undisturbed).await?;
 
     let fault = Instant::now();
-    match to_region {
-        Some(_) => operator.switchover(to_region, "bench failover").await?,
-        None => args.fault.inject(lab, primary).await?,
+    match (to_region, &beside) {
+        (Some(_), _) => operator.switchover(to_region, "bench failover").await?,
+        (None, Some(node)) => args.fault.inject_with(lab, primary, node)?,
+        (None, None) => args.fault.inject(lab, primary).await?,
     }
     // From the fault on: fifty logins a second to each host would keep a small machine busy.
     let prober = args

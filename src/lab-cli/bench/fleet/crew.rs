@@ -10,9 +10,11 @@ use indicatif::ProgressBar;
 use regent_core::authz::Role;
 use regent_core::command::Expect;
 use regent_core::id::ServiceName;
-use regent_lab::Lab;
+use regent_core::spec::ServiceSpec;
 use regent_lab::played::{Instance, Shared, play};
-use regent_rpc::client::Client;
+use regent_lab::process::Fault;
+use regent_lab::{Lab, LabNode};
+use regent_rpc::client::{CallErrorKind, Client};
 use regent_rpc::convert::common::Freshness;
 use regent_rpc::pki;
 use regent_rpc::tls::{Tls, TlsFiles};
@@ -22,21 +24,23 @@ use super::super::declared::spec;
 use super::super::report::{Latencies, latencies, note};
 use crate::connect::from_call;
 use crate::error::{CliError, Context as _, Outcome};
+use crate::lab::from_lab;
 
 /// Agents of a service.
 pub const AGENTS: usize = 3;
 /// Services that begin together.
 const AT_ONCE: usize = 16;
-/// Between the starts of two services. Their handshakes and first reports must leave two cores enough time
-/// for the renewals of all others.
-const START_EVERY: Duration = Duration::from_millis(20);
-/// No service starts while more agents than this are awake. An agent that is awake sends five times the
-/// packets.
+/// No service is declared while more agents are awake than this, less one for each [`RESTING_PER_AWAKE`]
+/// agents. Here they share the nodes' processors, and a start costs as much as a minute of rest.
 const MOST_AWAKE: usize = 100;
+const RESTING_PER_AWAKE: usize = 40;
+const LEAST_AWAKE: usize = 30;
 /// The zone that falls silent. It has the last name, so no earlier failover has moved a primary there.
 const ZONE: usize = AGENTS - 1;
 /// How long the services outside that zone are watched at least: until their sync sets have changed.
 const AFTERMATH: Duration = Duration::from_secs(5);
+/// An agent that has lost its node is awake by then.
+const AWAKE: Duration = Duration::from_secs(1);
 /// How long a service may take to get a primary.
 const SERVES_WITHIN: Duration = Duration::from_secs(60);
 /// After a failover the lost instance comes back, and has so long until the next one.
@@ -80,6 +84,30 @@ pub struct ZoneLoss {
     pub disturbed: usize,
 }
 
+/// What followed the loss of a node.
+pub struct NodeLoss {
+    /// When all agents rested again.
+    pub rests_after: Option<Duration>,
+    /// The services that changed or lost their primary.
+    pub disturbed: usize,
+}
+
+/// Nodes that share their processors with a fleet are slow at times, and a repetition changes nothing.
+async fn declare(client: &Client, spec: &ServiceSpec) -> Outcome {
+    use CallErrorKind::{Invalid, NotAllowed, Refused};
+    let is_final = |kind| matches!(kind, Invalid | NotAllowed | Refused);
+    let until = Instant::now() + SERVES_WITHIN;
+    loop {
+        match client.apply_service(spec, Expect::Any, false).await {
+            Ok(_) => return Ok(()),
+            Err(error) if Instant::now() >= until || is_final(error.kind()) => {
+                return Err(from_call("declare a service", &error));
+            }
+            Err(_) => tokio::time::sleep(AWAKE).await,
+        }
+    }
+}
+
 /// All of them.
 pub struct Crew {
     /// What their names begin with: another run has other services.
@@ -114,20 +142,19 @@ impl Crew {
         let mut begun = futures::stream::iter(missing)
             .map(|at| async move {
                 let mut spec = spec(what, at, 0)?;
+                for (one, node) in spec.instances.iter_mut().zip(lab.nodes.iter().cycle()) {
+                    one.locality.region.clone_from(&node.region);
+                }
                 // Each zone gets a third of the primaries.
                 spec.instances[at % AGENTS].priority += 1;
-                let declared = client.apply_service(&spec, Expect::Any, false).await;
-                declared.map_err(|error| from_call("declare a service", &error))?;
+                declare(client, &spec).await?;
                 let instances: Vec<_> = spec.instances.iter().map(|one| one.name.clone()).collect();
                 let agents = instances.iter().map(|one| agent(lab, format!("{}/{one}", spec.name)));
                 let clients = futures::future::try_join_all(agents).await?;
                 Outcome::Ok((at, spec.name, instances, clients))
             })
             .buffered(AT_ONCE / 4);
-        let mut starts = tokio::time::interval(START_EVERY);
-        starts.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         while let Some((at, name, instances, clients)) = begun.try_next().await? {
-            starts.tick().await;
             self.settle().await;
             let shared = Shared::writing();
             let mut played = Played { name, shared, instances: Vec::new() };
@@ -158,11 +185,38 @@ impl Crew {
 
     /// Waits until few agents are awake, for a second at most. Nodes of an older release let none rest.
     async fn settle(&self) {
-        let least = (self.services.len() * AGENTS).saturating_sub(MOST_AWAKE);
+        let agents = self.services.len() * AGENTS;
+        let awake = MOST_AWAKE.saturating_sub(agents / RESTING_PER_AWAKE).max(LEAST_AWAKE);
+        let least = agents.saturating_sub(awake);
         let until = Instant::now() + Duration::from_secs(1);
         while (1..least).contains(&self.resting_count()) && Instant::now() < until {
-            tokio::time::sleep(START_EVERY).await;
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
+    }
+
+    /// Waits until all agents rest. `None`: they do not within a minute, as with nodes of an older release.
+    pub async fn rest(&self) -> Option<Duration> {
+        let begun = Instant::now();
+        while self.resting_count() < self.services.len() * AGENTS {
+            if begun.elapsed() >= SERVES_WITHIN {
+                return None;
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        Some(begun.elapsed())
+    }
+
+    /// Kills a node, and waits until its agents rest at the others.
+    pub async fn lose_a_node(&self, node: &LabNode) -> Outcome<NodeLoss> {
+        let before: Vec<_> = self.services.values().map(|it| it.shared.routed()).collect();
+        let (begun, killed) = (Instant::now(), regent_lab::signal(node, Fault::Kill));
+        killed.map_err(|error| from_lab("cannot kill a node", error))?;
+        tokio::time::sleep(AWAKE).await;
+        let rests_after = self.rest().await.map(|_| begun.elapsed());
+        let is_disturbed =
+            |(it, former): &(&Played, _)| it.primary().is_none() || it.shared.routed() != *former;
+        let disturbed = self.services.values().zip(before).filter(is_disturbed).count();
+        Ok(NodeLoss { rests_after, disturbed })
     }
 
     /// How many agents rest.

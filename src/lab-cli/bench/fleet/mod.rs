@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
-use regent_lab::Lab;
-use regent_lab::process::Usage;
+use regent_lab::process::{Process, Usage};
+use regent_lab::{Lab, LabNode};
 use regent_rpc::client::Client;
 use serde_json::{Value, json};
 
@@ -20,9 +20,10 @@ use super::target::{Target, cpu_ms, usage_json};
 use super::{Common, declared};
 use crate::context::Context;
 use crate::error::{CliError, Outcome};
+use crate::lab::{connect, from_lab};
 use crate::render::progress;
 use crate::render::table::Table;
-use crew::{Crew, ZoneLoss};
+use crew::{Crew, NodeLoss, ZoneLoss};
 
 /// Open files beside the connection of each agent with each node.
 const SPARE_FILES: usize = 256;
@@ -36,8 +37,9 @@ Example: the figures of docs/performance.md
   regent lab up --dir /tmp/lab --nodes-only
   regent bench fleet --dir /tmp/lab --services 100,300,1000 --seconds 20 --failovers 20 -o json
 
-Each service has three agents, each in its own zone. After the last row, the zone with a third of
-the primaries falls silent. The services are removed at the end.
+Each service has three agents, each in its own zone. After the last row, the leader is killed and
+started again, and the zone with a third of the primaries falls silent. The services are removed at
+the end.
 ")]
 pub struct Args {
     /// A lab without databases
@@ -62,6 +64,8 @@ struct Row {
     seconds: f64,
     before: Vec<(u64, Usage)>,
     after: Vec<(u64, Usage)>,
+    /// The processor time of the played agents, which is no part of the nodes' cost.
+    played_ms: u64,
     gaps: Latencies,
     /// The agents that rested at the end of the measurement.
     resting: usize,
@@ -85,6 +89,7 @@ impl Row {
             "agents": self.services * crew::AGENTS,
             "up_in_ms": self.up_in.as_millis() as u64,
             "idle_cpu_ms_per_s": self.cost(),
+            "played_cpu_ms_per_s": (self.played_ms as f64 / self.seconds).round(),
             "resting_agents": self.resting,
             "idle_entries_per_s": self.entries_per_s,
             "failovers": self.gaps.len(),
@@ -125,8 +130,15 @@ impl Fleet<'_> {
         self.say(&format!("{services} services are up after {up_in:.1?}; measuring them at rest"));
         tokio::time::sleep(CALM).await;
         let first = self.crew.revision(&self.client).await;
-        let (before, begun) = (self.target.usage(), Instant::now());
+        let own = || {
+            Process::identify(std::process::id())
+                .ok()
+                .and_then(|it| it.usage())
+                .map_or(0, |it| it.cpu_ms)
+        };
+        let (before, own_before, begun) = (self.target.usage(), own(), Instant::now());
         tokio::time::sleep(length).await;
+        let played_ms = own().saturating_sub(own_before);
         let (after, seconds) = (self.target.usage(), begun.elapsed().as_secs_f64());
         let entries = first.zip(self.crew.revision(&self.client).await);
         let entries_per_s =
@@ -135,7 +147,7 @@ impl Fleet<'_> {
         for _ in 0..failovers {
             note(&mut gaps, self.crew.lose_a_primary().await?);
         }
-        Ok(Row { services, up_in, seconds, before, after, gaps, resting, entries_per_s })
+        Ok(Row { services, up_in, seconds, before, after, played_ms, gaps, resting, entries_per_s })
     }
 }
 
@@ -171,6 +183,25 @@ impl ZoneLoss {
             self.disturbed
         )
     }
+}
+
+impl NodeLoss {
+    fn to_json(&self) -> Value {
+        let rests_after_ms = self.rests_after.map(|time| time.as_millis() as u64);
+        json!({ "rests_after_ms": rests_after_ms, "disturbed": self.disturbed })
+    }
+
+    fn to_text(&self) -> String {
+        let rest = self.rests_after.map_or_else(
+            || "some agents do not rest again".to_owned(),
+            |time| format!("all agents rest again after {time:.1?}"),
+        );
+        format!("\nkilled leader: {rest}; {} services lost their primary\n", self.disturbed)
+    }
+}
+
+async fn leader(lab: &Lab) -> Outcome<Option<&LabNode>> {
+    Ok(lab.node(regent_lab::view_nodes(lab, &connect(lab)?).await.leader))
 }
 
 fn table(rows: &[Row]) -> String {
@@ -225,10 +256,19 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let client = declared::client(context, lab)?;
     let bar = progress::count(context.out, "services", largest as u64);
     let mut fleet = Fleet { context, target: &target, lab, client, bar, crew: Crew::new() };
-    let mut rows = Vec::new();
+    let (mut rows, mut node) = (Vec::new(), None);
     let measured = async {
         for size in sizes {
             rows.push(fleet.row(size, common.measured(), args.failovers).await?);
+        }
+        if let Some(leader) = leader(lab).await?.filter(|_| lab.nodes.len() >= 3) {
+            fleet.say("the leader is killed");
+            fleet.crew.rest().await;
+            node = Some(fleet.crew.lose_a_node(leader).await?);
+            regent_lab::heal(&args.dir)
+                .await
+                .map_err(|error| from_lab("cannot start the node again", error))?;
+            fleet.crew.rest().await;
         }
         fleet.say("a zone falls silent");
         Outcome::Ok(fleet.crew.silence_a_zone().await)
@@ -240,9 +280,13 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     context.out.value(
         || {
             let rows: Vec<_> = rows.iter().map(Row::to_json).collect();
-            json!({ "bench": "fleet", "rows": rows, "zone": zone.map(ZoneLoss::to_json) })
+            let (node, zone) = (node.as_ref().map(NodeLoss::to_json), zone.map(ZoneLoss::to_json));
+            json!({ "bench": "fleet", "rows": rows, "node": node, "zone": zone })
         },
-        || table(&rows) + zone.map(ZoneLoss::to_text).unwrap_or_default().as_str(),
+        || {
+            let losses = [node.as_ref().map(NodeLoss::to_text), zone.map(ZoneLoss::to_text)];
+            table(&rows) + losses.into_iter().flatten().collect::<String>().as_str()
+        },
     );
     let hint = "the machine, or the nodes' limits.max_connections, may be too small: \
                 try fewer services in a new lab";
