@@ -2,12 +2,14 @@
 
 use std::time::{Duration, Instant};
 
+use regent_core::id::NodeId;
 use regent_core::spec::Mode;
 use regent_lab::databases::SERVICE;
 use regent_lab::process::Fault;
 
-use super::rig::Rig;
-use crate::cluster::{PATIENCE, until};
+use super::load::Load;
+use super::rig::{Rig, TTL};
+use crate::cluster::{PATIENCE, until, within};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idle_primary_has_few_logins_and_commits_and_is_shown_as_healthy() {
@@ -47,4 +49,56 @@ async fn a_smart_shutdown_of_a_resting_standby_does_not_wait_for_the_next_login(
     until("the end of the shutdown", async || !postmaster.is_alive()).await;
     assert!(signalled.elapsed() < Duration::from_secs(6), "it took {:?}", signalled.elapsed());
     assert_eq!(rig.redundant().await, primary);
+}
+
+/// How often any node has expired a session.
+fn expiries(rig: &Rig) -> usize {
+    let log = |id| std::fs::read_to_string(rig.dir().join(format!("node-{id}/node.log"))).unwrap();
+    (1..=3).map(|id| log(id).matches("were not renewed in time").count()).sum()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn resting_standbys_keep_their_sessions_after_a_switchover_and_beside_a_frozen_node() {
+    let mut rig = Rig::up("rest-sessions", Mode::Quorum).await;
+    rig.redundant().await;
+    assert!(
+        rig.cluster.verb(&["switchover", SERVICE, "--reason", "test", "--wait"]).status.success()
+    );
+    let primary = rig.redundant().await;
+    rig.resting().await;
+    let before = expiries(&rig);
+    tokio::time::sleep(2 * TTL).await;
+    assert_eq!(expiries(&rig), before, "the former primary's session has named a grant");
+
+    // Each agent speaks to the node of its zone. One of the standbys' nodes leads, and the other one follows.
+    let [one, other] = [1, 2].map(|step| (primary as u64 + step) % 3 + 1);
+    let admin = rig.cluster.client("admin");
+    for (leader, frozen) in [(one, other), (other, one), (one, one)] {
+        admin.transfer_leader(Some(NodeId(leader))).await.unwrap();
+        rig.resting().await;
+        tokio::time::sleep(TTL).await;
+        rig.cluster.signal(frozen, Fault::Freeze);
+        tokio::time::sleep(2 * TTL).await;
+        assert_eq!(expiries(&rig), before, "node {leader} leads, and node {frozen} is frozen");
+        assert_eq!(rig.heal().await, primary);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_leader_leaves_the_primarys_zone_whose_loss_then_needs_no_election() {
+    let mut rig = Rig::up("rest-leader", Mode::Quorum).await;
+    let old = rig.redundant().await;
+    let beside = old as u64 + 1;
+    rig.cluster.client("admin").transfer_leader(Some(NodeId(beside))).await.unwrap();
+    let has_left = async || rig.cluster.leader().await != beside;
+    within(Duration::from_secs(90), "the leader to leave", has_left).await;
+    let (leader, load) = (rig.cluster.leader().await, Load::start(&rig).await);
+
+    let fault = Instant::now();
+    rig.cluster.signal(beside, Fault::Kill);
+    rig.kill_host(old);
+    load.resumed(fault, Some(old)).await;
+    assert_eq!(rig.cluster.leader().await, leader);
+    rig.heal().await;
+    load.all_kept(&rig).await;
 }
