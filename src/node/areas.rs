@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use regent_core::authz::{Principal, Verb};
 use regent_core::decide::moves::Moves;
-use regent_core::decide::voters::{Seat, Stake, Voter, survive};
+use regent_core::decide::voters::{Seat, Stake, Voter, successor, survive};
 use regent_core::id::NodeId;
 use regent_core::role::Phase;
 
@@ -115,6 +115,13 @@ impl NodeContext {
             || state.cutovers().values().any(|row| row.stops_writes())
             || state.drills().values().any(|row| row.is_active());
         if is_busy { BTreeMap::new() } else { Stake::of_all(&state, &voters) }
+    }
+
+    /// The voter that a leader hands over to when it stops. `None`: the one with the longest log.
+    pub(crate) fn successor(&self) -> Option<NodeId> {
+        let (voters, stakes) = (self.placed_voters(), self.stakes());
+        let state = self.state.read();
+        successor(&voters, &stakes, &self.config.leader_regions, |place| state.is_closed(place))
     }
 
     async fn take_seat(&self, seat: &mut Seat, stakes: &BTreeMap<NodeId, Stake>) {

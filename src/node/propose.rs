@@ -10,6 +10,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use regent_core::authz::Principal;
@@ -36,6 +37,8 @@ use crate::rpc::guard::Caller;
 
 /// Leaders tried for one entry: the known one, the one it hints at, the one elected meanwhile.
 const MAX_TRIES: usize = 3;
+/// A node that has just been elected may refuse once more, so it is asked again after this time.
+const ASK_AGAIN: Duration = Duration::from_millis(40);
 
 /// Proposes entries; clones share everything.
 #[derive(Clone)]
@@ -127,7 +130,10 @@ impl Proposer {
         // An earlier try may take effect: no later refusal says that nothing was done.
         let mut lost = None;
         let mut last = None;
-        for _ in 0..MAX_TRIES {
+        let mut tries = 0;
+        while tries < MAX_TRIES {
+            tries += 1;
+            let mut waits_until = give_up;
             let tried = if leader.node == self.leadership.node() {
                 self.here(entry.clone(), until).await
             } else {
@@ -140,14 +146,16 @@ impl Proposer {
                     continue;
                 }
                 Try::NotLeader(_) => {
-                    last = Some(status::not_leader(None, error_status::RETRY_AFTER))
+                    last = Some(status::not_leader(None, error_status::RETRY_AFTER));
+                    waits_until = give_up.min(Instant::now() + ASK_AGAIN);
                 }
                 Try::Lost(status) if again => lost = Some(status),
                 Try::Lost(status) => return Err(status),
             }
             // No other leader is known yet: wait for the election to end.
-            match self.leadership.other_than(Some(leader.node), give_up).await {
+            match self.leadership.other_than(Some(leader.node), waits_until).await {
                 Ok(next) => leader = next,
+                Err(_) if waits_until < give_up => tries -= 1,
                 Err(none) => return Err(lost.or(last).unwrap_or(none)),
             }
         }

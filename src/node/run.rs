@@ -295,7 +295,7 @@ impl Node {
         tracing::info!("stopping: handing over leadership if held, then finishing open requests");
         let others = context.leadership.status().members.iter().filter(|(_, _, v)| *v).count() > 1;
         if context.leadership.is_here() && others {
-            let handed = context.consensus.transfer_leader(None);
+            let handed = context.consensus.transfer_leader(context.successor());
             match tokio::time::timeout(TRANSFER_TIMEOUT, handed).await {
                 Ok(Ok(to)) => tracing::info!(%to, "leadership handed over"),
                 Ok(Err(error)) => tracing::warn!(%error, "leadership could not be handed over"),

@@ -54,7 +54,7 @@ the new one.
         /// Its id
         node: u64,
     },
-    /// Hand the leadership of Raft to another voter
+    /// Hand the leadership of Raft to another voter; beside primaries it may move on after 30 s
     TransferLeader {
         /// To which node; default: the most caught-up other voter
         #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "NODE")]

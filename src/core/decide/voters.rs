@@ -104,6 +104,26 @@ impl Stake {
     }
 }
 
+/// The least is the best: a voter in an open area, and in the first of the `preferred` regions.
+fn rank(one: &Voter, preferred: &[String], is_closed: impl Fn(&Locality) -> bool) -> (bool, usize) {
+    let rank = preferred.iter().position(|region| *region == one.place.region);
+    (is_closed(&one.place), rank.unwrap_or(usize::MAX))
+}
+
+/// The current voter that is best placed to follow a leader that stops. `None`: no current one is better
+/// placed than another.
+pub fn successor(
+    voters: &[Voter],
+    stakes: &BTreeMap<NodeId, Stake>,
+    preferred: &[String],
+    is_closed: impl Fn(&Locality) -> bool,
+) -> Option<NodeId> {
+    let place = |one: &&Voter| (rank(one, preferred, &is_closed), stakes.get(&one.node));
+    let current = voters.iter().filter(|one| one.is_current && !one.leads);
+    let (best, worst) = current.clone().min_by_key(place).zip(current.max_by_key(place))?;
+    (place(&best) < place(&worst)).then_some(best.node)
+}
+
 /// When the leader hands over by itself.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Seat {
@@ -141,10 +161,7 @@ impl Seat {
         now: Reading,
     ) -> Option<(NodeId, &'static str)> {
         let before = self.better.take();
-        let rank = |one: &Voter| {
-            let rank = preferred.iter().position(|region| *region == one.place.region);
-            (is_closed(&one.place), rank.unwrap_or(usize::MAX))
-        };
+        let rank = |one: &Voter| rank(one, preferred, &is_closed);
         let stake = |one: &Voter| stakes.get(&one.node).copied().unwrap_or_default();
         let leader = voters.iter().find(|one| one.leads)?;
         let is_apart = |one: &Voter| {
@@ -229,6 +246,16 @@ pub(super) mod tests {
         };
         assert_eq!([at(0), at(29)], [None; 2]);
         at(30).map(|(node, _)| node.0)
+    }
+
+    #[test]
+    fn a_leader_that_stops_hands_over_to_the_voter_that_is_best_placed() {
+        let beside = Stake { host: 1, zone: 1, heirs: 0 };
+        let stakes = [(NodeId(2), beside), (NodeId(3), Stake::default())].into();
+        let next = |regions, stakes| successor(&voters(regions), stakes, &["eu".into()], |_| false);
+        assert_eq!(next("eu eu eu", &stakes), Some(NodeId(3)));
+        assert_eq!(next("eu eu us", &stakes), Some(NodeId(2)));
+        assert_eq!(next("eu eu eu", &BTreeMap::new()), None);
     }
 
     #[test]

@@ -131,6 +131,23 @@ async fn a_leader_that_was_deposed_forgets_the_additions_it_promised() {
     assert!(member.due(9).is_empty() && member.waiting().is_empty());
 }
 
+/// The former leader writes the record while its successor begins to lead.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn each_transfer_of_the_leadership_reaches_the_audit_log() {
+    let rig = Rig::start(3).await;
+    let (mut leader, admin) = (rig.leader().await, rig.client(Role::Admin));
+    let count = || {
+        let state = rig.node(1).context().state.read();
+        state.audit().records().filter(|it| it.what == "members.write").count()
+    };
+    for _ in 0..20 {
+        let before = count();
+        leader = leader % 3 + 1;
+        admin.transfer_leader(Some(NodeId(leader))).await.unwrap();
+        eventually("its record", || count() > before).await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_node_that_answers_with_an_objection_is_not_added() {
     let rig = Rig::start(1).await;
