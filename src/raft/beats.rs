@@ -38,8 +38,8 @@ pub(crate) async fn run(inner: Weak<Inner>, origin: Instant) {
 }
 
 impl Consensus {
-    /// The process of `node` has ended, as its host says. If this node follows it, it stops waiting for it, and
-    /// campaigns. Returns whether it did.
+    /// The process of `node` has ended, as its host says. If this node follows it, it stops waiting for it,
+    /// and campaigns. Returns whether it did.
     ///
     /// The followers take turns by their ids, because two at once would split the vote. Each asks for
     /// pre-votes first, which a follower grants only if it misses the leader too. So one node that errs

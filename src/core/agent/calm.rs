@@ -10,7 +10,7 @@
 //! A resting agent reports news and doubts at once. So the leader may take its silence for "no change".
 
 use super::messages::Instruction;
-use crate::lease::holder::Pace;
+use crate::lease::holder::{Pace, RARE_INTERVAL};
 use crate::role::Order;
 use crate::time::Micros;
 
@@ -26,8 +26,6 @@ pub const BEAT: Micros = Micros::from_ms(290);
 pub const PRIMARY_REST: Micros = Micros(2 * BEAT.0);
 /// Between two reports of a resting standby.
 pub const STANDBY_REST: Micros = Micros(4 * BEAT.0);
-/// Q6: between two renewals of a resting standby whose reports keep its session.
-pub const STANDBY_RENEWS: Micros = Micros(8 * STANDBY_REST.0);
 /// Between two test commits, and between two logins, of a resting primary: 27,100 of each a day.
 pub const TEST_EVERY: Micros = Micros(11 * BEAT.0);
 /// A report and its renewal wait so long for a query of the server that is late.
@@ -43,6 +41,8 @@ pub const RENEWAL_LATE: Micros = Micros::from_ms(850);
 
 // The leader hears of a calm agent in time although one of its reports is a whole interval late.
 const _: () = assert!(2 * BEAT.0 <= SILENT_AFTER.0);
+// A rare renewal goes with each eighth report.
+const _: () = assert!(8 * STANDBY_REST.0 + GRACE.0 == RARE_INTERVAL.0);
 // A silent primary is found as early as if each agent reported at each beat.
 const _: () = assert!(BEAT.0 + PING_WITHIN.0 + CALL_WITHIN.0 <= SILENT_AFTER.0);
 const _: () = assert!(PRIMARY_REST.0 + GRACE.0 + RENEWAL_WAITS.0 < RENEWAL_LATE.0);

@@ -12,12 +12,14 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use super::Rules;
-use crate::agent::calm::{GRACE, STANDBY_RENEWS};
 use crate::command::Renewal;
 use crate::id::{Epoch, Nonce, RenewalNumber, Revision, SessionId};
 use crate::mutant::{Mutant, leaves_out};
 use crate::reply::RenewalOutcome;
 use crate::time::{Micros, Reading};
+
+/// Q6: the longest time between two renewals at [`Pace::Rare`].
+pub const RARE_INTERVAL: Micros = Micros::from_ms(9_340);
 
 /// Transmissions remembered. At ten renewals per ttl this is six ttls: an answer to an older one
 /// could not make the lease valid any more.
@@ -99,7 +101,7 @@ pub enum Pace {
     /// The same, for a holder whose lapse cannot come to prove anything. It compares its clock rarely (Q7).
     Unproving(Micros),
     /// For a standby whose reports keep its session (Q6). It renews as at [`Pace::Seldom`] until its newest
-    /// renewal is acknowledged, and then after [`STANDBY_RENEWS`].
+    /// renewal is acknowledged, and then after [`RARE_INTERVAL`].
     Rare(Micros),
 }
 
@@ -215,7 +217,7 @@ impl HolderClock {
             _ if self.hurry => Micros(interval.0 / 8),
             Pace::Soon => Micros(interval.0 / 8),
             Pace::Idle => Micros(interval.0 * 9 / 4),
-            Pace::Rare(_) if self.is_settled => STANDBY_RENEWS.saturating_add(GRACE),
+            Pace::Rare(_) if self.is_settled => RARE_INTERVAL,
             Pace::Seldom(wait) | Pace::Unproving(wait) | Pace::Rare(wait) => {
                 wait.min(Micros::from_ms(self.of.ttl_ms / 2))
             }
@@ -325,7 +327,7 @@ impl HolderClock {
         let is_kept = matches!(self.pace, Pace::Rare(_)) && self.known_grant == Revision(0);
         if is_kept && number == self.last_number {
             self.is_settled = true;
-            self.kept_until = Some(sent.at.plus(STANDBY_RENEWS).plus(self.length));
+            self.kept_until = Some(sent.at.plus(RARE_INTERVAL).plus(self.length));
         }
         let rises = self.base.is_none_or(|base| {
             sent.at.boottime_us >= base.at.boottime_us && sent.at.raw_us >= base.at.raw_us

@@ -355,7 +355,7 @@ fn a_resting_standby_renews_rarely_only_while_its_newest_renewal_is_acknowledged
     assert_eq!(clock.due_at(), Some(at(9_340)));
     assert!(!clock.send_along(at(1_160)));
     assert_eq!(clock.valid_until(), Some(at(LENGTH_MS)), "no right rests on the reports");
-    assert_eq!(clock.heard_until(), Some(at(9_280 + LENGTH_MS)));
+    assert_eq!(clock.heard_until(), Some(at(9_340 + LENGTH_MS)));
 
     clock.warned();
     assert_eq!(clock.due_at(), Some(at(1_220)));

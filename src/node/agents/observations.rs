@@ -184,7 +184,7 @@ impl Inner {
     }
 
     /// The stream of an agent whose node has ended counts as broken once its database refuses connections
-    /// too. The node's other agents are on their way to the next node, and a verdict would wake their services.
+    /// too. The node's other agents are moving to the next node, and a verdict would wake their services.
     fn lose_orphans(&mut self, service: &ServiceName, now: Reading) {
         for (instance, (node, _)) in self.sources.get(service).into_iter().flatten() {
             if self.ended.contains(node) && self.facts.is_refused(service, instance, now) {

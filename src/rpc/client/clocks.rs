@@ -29,8 +29,8 @@ const LEAST_INTERVAL: Micros = Micros::from_ms(1_000);
 const ROUNDS_PER_TTL: u64 = 4;
 /// The same for a client that holds nothing.
 const IDLE_INTERVAL: Micros = Micros::from_ms(1_500);
-/// The same for a resting agent whose lapse proves nothing (Q7). A new grant, policy or sync set wakes it, and
-/// it then begins a round.
+/// The same for a resting agent whose lapse proves nothing (Q7). A new grant, policy or sync set wakes it,
+/// and it then begins a round.
 const REST_INTERVAL: Micros = Micros::from_ms(9_000);
 // A rate within rho must not add up to a jump between two rounds, even if the second one is late.
 const _: () = assert!(

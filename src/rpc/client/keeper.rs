@@ -150,8 +150,8 @@ struct Task {
     plan: BinaryHeap<Reverse<(u64, SessionId)>>,
     /// The first is in use, the others are spares.
     slots: Vec<Slot>,
-    /// Streams that were left as silent. Their answers still count: overloaded nodes answer each renewal late,
-    /// and a client that only listened to its newest stream would lose its lease and add to the load.
+    /// Streams that were left as silent. Their answers still count: overloaded nodes answer each renewal
+    /// late, and a client that only listened to its newest stream would lose its lease and add to the load.
     late: Vec<Slot>,
     /// Addresses not to be tried before then.
     broken: HashMap<String, Instant>,
@@ -312,8 +312,8 @@ impl Task {
         Some(v1::Renewal { may_wait, ..renewal_out(&FullRenewal { renewal, report }) })
     }
 
-    /// Sends renewals to the node in use. In a `round` each node is asked for its clock, and the first message
-    /// of the renewals carries that question.
+    /// Sends renewals to the node in use. In a `round` each node is asked for its clock, and the first
+    /// message of the renewals carries that question.
     fn send(&mut self, batch: Vec<v1::Renewal>, round: Option<u64>) {
         if batch.is_empty() && round.is_none() {
             return;
