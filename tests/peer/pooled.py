@@ -6,6 +6,7 @@ import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import TextIO
@@ -55,6 +56,11 @@ def pgbouncer(regent: Regent) -> Iterator[int]:
         yield port
 
 
+def has_moved(regent: Regent, old: int) -> bool:
+    time.sleep(BETWEEN_S)
+    return regent.primary() != old
+
+
 def switchovers(regent: Regent, client_count: int, count: int) -> Samples:
     began_at = []
     with pgbouncer(regent) as port, closing(Pgbench(regent, port, client_count, protocol="simple")) as pgbench:
@@ -64,10 +70,9 @@ def switchovers(regent: Regent, client_count: int, count: int) -> Samples:
             old = regent.primary()
             began_at.append(time.time())
             regent.switch_over(old)
+            wait_for("another primary", partial(has_moved, regent, old))
             regent.heal()
             pgbench.check()
-            if regent.primary() == old:
-                raise Failed("a switchover has left the primary where it was")
         time.sleep(BETWEEN_S)
         pgbench.check()
     times = [at for at, _ in pgbench.acks()]

@@ -61,7 +61,8 @@ class Regent(Cluster):
         """A switchover then waits until each router has paused its clients."""
         shown = self.lab("exec", "--", "services", "show", self.made["service"], "-o", "toml")
         file = self.directory / "service.toml"
-        file.write_text(f"{shown}\n[policy.await_routers]\npercent = 100\n")
+        waits = shown.replace("await_routers.percent = 0", "await_routers.percent = 100")
+        file.write_text(waits.replace("await_routers.within_ms = 1000", "await_routers.within_ms = 5000"))
         self.lab("exec", "--", "services", "apply", "--file", file)
 
     def heal(self) -> None:
