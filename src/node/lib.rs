@@ -22,7 +22,6 @@ pub mod disks;
 pub mod dns;
 mod drills;
 pub mod duties;
-mod ended;
 pub mod error_status;
 pub mod figures;
 pub mod files;

@@ -5,6 +5,8 @@
 //! stops a node, proposes and waits. `serve` answers other nodes, `members` changes the membership,
 //! and `reads` makes rounds for linearizable reads.
 
+mod beats;
+
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -40,7 +42,7 @@ use crate::store::wal::{Presence, Wal, WalOptions};
 use crate::store::writer::{Pause, RETRY_PAUSE, Writer};
 use crate::store::{LOG_DIR, SNAPSHOT_DIR};
 use crate::types::{Membership, Payload, Raft, SnapshotMeta, Types};
-use crate::{beats, compaction, status, wire};
+use crate::{compaction, status, wire};
 
 /// A running consensus node; clones share it.
 #[derive(Clone)]

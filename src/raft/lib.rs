@@ -18,7 +18,6 @@
 #![allow(clippy::result_large_err)]
 
 pub mod api;
-mod beats;
 mod compaction;
 mod config;
 mod consensus;

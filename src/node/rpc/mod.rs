@@ -14,6 +14,7 @@ pub mod details;
 pub mod doctor;
 pub mod drills;
 pub mod election;
+mod ended;
 pub mod forwarded;
 pub mod gate;
 pub mod guard;

@@ -27,6 +27,7 @@ use regent_rpc::pb::raft::{
 use regent_rpc::pb::v1::{AnswerBatch, CallBatch, VerifyKeys};
 use tonic::{Request, Response, Status, Streaming};
 
+use super::ended::StreamOf;
 use super::forwarded;
 use super::guard::deadline;
 use crate::admission::OtherLife;
@@ -35,7 +36,6 @@ use crate::agents::observations::Fact;
 use crate::agents::relay::MAX_FACTS;
 use crate::announced;
 use crate::context::NodeContext;
-use crate::ended::StreamOf;
 use crate::error_status;
 use crate::routes::spread;
 use crate::sessions::RenewError;

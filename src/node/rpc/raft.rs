@@ -13,11 +13,11 @@ use regent_rpc::pb::v1::answer::Outcome;
 use regent_rpc::pb::v1::{Answer, AnswerBatch, Call, CallBatch};
 use tonic::{Request, Response, Status, Streaming};
 
+use super::ended::StreamOf;
 use super::guard::went_back;
 use super::mux;
 use crate::admission::Pass;
 use crate::context::NodeContext;
-use crate::ended::StreamOf;
 use crate::error_status::RETRY_AFTER;
 
 /// Largest snapshot that is taken in: a million sessions and a full audit window are far below.

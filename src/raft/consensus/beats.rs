@@ -11,7 +11,7 @@ use openraft::raft::TransferLeaderRequest;
 use regent_core::id::NodeId;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::consensus::{Consensus, Inner};
+use super::{Consensus, Inner};
 use crate::runtime::next_multiple;
 
 /// How often each follower campaigns before it leaves the election to the timers.
