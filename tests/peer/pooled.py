@@ -57,7 +57,6 @@ def pgbouncer(regent: Regent) -> Iterator[int]:
 
 
 def has_moved(regent: Regent, old: int) -> bool:
-    time.sleep(BETWEEN_S)
     return regent.primary() != old
 
 
@@ -70,7 +69,7 @@ def switchovers(regent: Regent, client_count: int, count: int) -> Samples:
             old = regent.primary()
             began_at.append(time.time())
             regent.switch_over(old)
-            wait_for("another primary", partial(has_moved, regent, old))
+            wait_for("another primary", partial(has_moved, regent, old), every_s=BETWEEN_S)
             regent.heal()
             pgbench.check()
         time.sleep(BETWEEN_S)

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from cluster import Cluster, run
+from cluster import Cluster, Failed, run
 from processes import tree
 from psutil import Process
 
@@ -62,6 +62,8 @@ class Regent(Cluster):
         shown = self.lab("exec", "--", "services", "show", self.made["service"], "-o", "toml")
         file = self.directory / "service.toml"
         waits = shown.replace("await_routers.percent = 0", "await_routers.percent = 100")
+        if waits == shown:
+            raise Failed("the declaration has no line `await_routers.percent = 0` to change")
         file.write_text(waits.replace("await_routers.within_ms = 1000", "await_routers.within_ms = 5000"))
         self.lab("exec", "--", "services", "apply", "--file", file)
 
