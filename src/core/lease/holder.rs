@@ -323,7 +323,7 @@ impl HolderClock {
         if self.void.is_some() || now.since(sent.at) >= self.length {
             return false;
         }
-        // A former primary keeps its session, which no report keeps once it has named a grant.
+        // No report keeps a session that has named a grant, as that of a former primary may have.
         let is_kept = matches!(self.pace, Pace::Rare(_)) && self.known_grant == Revision(0);
         if is_kept && number == self.last_number {
             self.is_settled = true;
