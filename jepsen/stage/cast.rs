@@ -15,7 +15,7 @@ use crate::error::{Doing as _, Result};
 use crate::plan::Role;
 
 const PATIENCE: Duration = Duration::from_secs(1);
-/// The first chain forms within this time. Each later one is a part of the recovery.
+/// A primary, a leader and a chain of relays appear within this time, which is the limit of a recovery.
 const FORMS: Duration = Duration::from_secs(30);
 
 /// The roles at the beginning of a round.
@@ -71,13 +71,15 @@ impl Cast {
     pub fn of(stage: &Stage, round: usize) -> Result<Self> {
         let mut services = stage.databases().services();
         let service = services.swap_remove(round % services.len());
-        let primary = stage.primary(&service.service).doing("find the primary")?;
+        // A fault of the round before can still cause a failover, as when a lease lapses after its end.
+        let primary =
+            super::retry(FORMS, || stage.primary(&service.service).doing("find the primary"))?;
         let place = service.instance(&primary).doing("find the primary")?;
         let near =
             service.instances.iter().filter(|one| one.id != primary && one.region == place.region);
         let mut standbys: Vec<_> = near.map(|one| one.id.clone()).collect();
         standbys.shuffle(&mut rand::rng());
-        let (leader, nodes) = (stage.leader()?, stage.lab().nodes);
+        let (leader, nodes) = (super::retry(FORMS, || stage.leader())?, stage.lab().nodes);
         let nodes: Vec<_> = nodes.iter().map(regent_lab::LabNode::machine).collect();
         let followers: Vec<_> = nodes.iter().filter(|node| **node != leader).cloned().collect();
         let holder = Vec::from_iter(stage.holder_now().ok());
