@@ -15,6 +15,7 @@ use regent_core::command::{ClusterCommand, Command, SessionCommand};
 use regent_core::decide::expiry::{REST_MS, View, rests};
 use regent_core::id::{Incarnation, NodeId};
 use regent_core::reply::{Rejection, Reply};
+use regent_core::state::version::{FEATURE_LEVEL, FIRST_FEATURE_LEVEL};
 use regent_raft::api::ConsensusStatus;
 use tokio::time::{Instant, MissedTickBehavior};
 
@@ -211,7 +212,7 @@ impl NodeContext {
         self.step_aside(status, slow).await;
         self.finish_joint(status, slow).await;
         self.continue_additions(status.term).await;
-        self.raise_level(status).await;
+        self.raise_level().await;
     }
 
     /// Hands leadership over while this node's own disk does not take writes.
@@ -252,9 +253,17 @@ impl NodeContext {
         slow.joint_since = None;
     }
 
-    /// Raises the feature level once every member has said that it can read it.
-    async fn raise_level(&self, status: &ConsensusStatus) {
+    /// Raises the feature level once every member has said that it can read it. A node that waits to
+    /// be added holds the level too, because it may run the release before. A new cluster has no such
+    /// release to keep, and does not wait.
+    async fn raise_level(&self) {
         let have = self.state.read().cluster().feature_level;
+        let awaits_node = have > FIRST_FEATURE_LEVEL && !self.additions.waiting().is_empty();
+        if have >= FEATURE_LEVEL || awaits_node {
+            return;
+        }
+        // The status of this tick lacks a learner that the tick has added.
+        let status = self.consensus.fresh_status();
         let others = status.members.iter().map(|(id, _, _)| *id);
         let others: Vec<NodeId> = others.filter(|id| *id != self.node).collect();
         let Some(to) = self.comparison.common_level(others) else { return };

@@ -209,6 +209,41 @@ async fn while_one_node_is_old_the_others_can_go_back() {
     assert_same_state(&cluster).await;
 }
 
+#[cfg_attr(feature = "previous", tokio::test(flavor = "multi_thread"))]
+async fn the_successor_of_the_last_old_node_keeps_the_way_back_open() {
+    let program = Program::previous("last-old-node");
+    let mut cluster = three_nodes("last-old-node", &program).await;
+    let writers = Writers::start(&cluster, 2);
+    program.install_new();
+    for id in [1, 2] {
+        stop(&cluster, id).await;
+        start(&mut cluster, id).await;
+        lead(&cluster, &writers, id).await;
+    }
+
+    stop(&cluster, 3).await;
+    let successor = members::add(&mut cluster);
+    well(&cluster.verb(&["members", "remove", "3"]));
+    cluster.lab.nodes.retain(|node| node.id != 3);
+    // Without the waiting node, the leader would raise the level within two comparisons.
+    let removed = Instant::now();
+    while removed.elapsed() < 3 * regent_node::compare::INTERVAL {
+        writers.progress(50).await;
+        assert!(cluster.connections.status(2).await.unwrap().feature_level < FEATURE_LEVEL);
+    }
+    program.install_previous();
+    cluster.restart(successor);
+    until("a vote for the successor", async || {
+        cluster.verb(&["members", "promote", &successor.to_string()]).status.success()
+    })
+    .await;
+    cluster.connections =
+        Connections::new(&cluster.lab, &cluster.lab.certificates().admin).unwrap();
+    lead(&cluster, &writers, successor).await;
+    assert_all_there(&cluster, &writers.finish().await).await;
+    assert_same_state(&cluster).await;
+}
+
 /// One level among all: nothing is in the log that an old node cannot read.
 async fn assert_same_level(cluster: &Cluster) {
     let mut levels = Vec::new();
