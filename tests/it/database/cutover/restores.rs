@@ -135,13 +135,14 @@ pub(super) async fn restores_and_goes_back(mut site: Site) {
     // The archive goes on over the restore.
     assert!(site.has_rising_history(primary).await);
     site.sql(primary, "INSERT INTO t VALUES (501)").await;
-    archived(&site, primary).await;
+    let last = archived(&site, primary).await;
     let report = drill(&site, "SELECT count(*) = 501 FROM t", 60_000);
     assert_eq!(report["outcome"], "passed", "{report}");
-    assert!(
-        ["rto_ms", "rpo_ms"].iter().all(|it| report["measured"][it].as_u64() > Some(0)),
-        "{report}"
-    );
+    assert!(report["measured"]["rto_ms"].as_u64() > Some(0), "{report}");
+    // A slow restore also replays WAL that was archived after its start. Its RPO is then 0.
+    let rpo_ms = report["measured"]["rpo_ms"].as_u64().unwrap();
+    let has_later = format!("SELECT last_archived_wal > '{last}' FROM pg_stat_archiver");
+    assert!(rpo_ms > 0 || site.sql(primary, &has_later).await == "t", "{report}");
 
     well(&site.database("back", "--yes --reason the-DELETE-was-right"));
     site.rig.redundant().await;
