@@ -49,6 +49,8 @@ struct Slow {
     storage_since: Option<Instant>,
     transferred: Option<Instant>,
     joint_since: Option<Instant>,
+    /// The announced node that the log has last named as the reason for an old feature level.
+    holds_level: Option<NodeId>,
 }
 
 impl NodeContext {
@@ -212,7 +214,7 @@ impl NodeContext {
         self.step_aside(status, slow).await;
         self.finish_joint(status, slow).await;
         self.continue_additions(status.term).await;
-        self.raise_level().await;
+        self.raise_level(slow).await;
     }
 
     /// Hands leadership over while this node's own disk does not take writes.
@@ -256,10 +258,21 @@ impl NodeContext {
     /// Raises the feature level once every member has said that it can read it. A node that waits to
     /// be added holds the level too, because it may run the release before. A new cluster has no such
     /// release to keep, and does not wait.
-    async fn raise_level(&self) {
+    async fn raise_level(&self, slow: &mut Slow) {
         let have = self.state.read().cluster().feature_level;
-        let awaits_node = have > FIRST_FEATURE_LEVEL && !self.additions.waiting().is_empty();
-        if have >= FEATURE_LEVEL || awaits_node {
+        if have >= FEATURE_LEVEL {
+            return;
+        }
+        let awaited = self.additions.waiting().first().map(|(node, _)| *node);
+        let logged = std::mem::replace(&mut slow.holds_level, awaited);
+        if let Some(node) = awaited.filter(|_| have > FIRST_FEATURE_LEVEL) {
+            if logged != awaited {
+                tracing::info!(
+                    %node,
+                    level = have,
+                    "an announced node has not joined yet; keeping the feature level"
+                );
+            }
             return;
         }
         // The status of this tick lacks a learner that the tick has added.

@@ -231,6 +231,8 @@ async fn the_successor_of_the_last_old_node_keeps_the_way_back_open() {
         writers.progress(50).await;
         assert!(cluster.connections.status(2).await.unwrap().feature_level < FEATURE_LEVEL);
     }
+    let logs = cluster.lab.nodes.iter().filter_map(|node| std::fs::read_to_string(&node.log).ok());
+    assert_eq!(logs.collect::<String>().matches("keeping the feature level").count(), 1);
     program.install_previous();
     cluster.restart(successor);
     until("a vote for the successor", async || {
