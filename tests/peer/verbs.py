@@ -17,6 +17,14 @@ from table import Samples, head, line, number
 FAULTS = ["postmaster", "host", "switchover", "freeze", "freeze-postmaster", "leader-and-host", "coordinators", "drop"]
 # The primary's host also runs a node, as on the install page.
 FAULTS += [f"{fault}+{role}" for fault in ("host", "drop") for role in ("follower", "leader")]
+# A fault with a prefix runs in another lab than that of one region in quorum mode.
+FAULTS += [f"lease:{fault}" for fault in ("postmaster", "host", "switchover", "drop")]
+FAULTS += ["regions:host", "regions:switchover"]
+LABS = {
+    "": "",
+    "lease": "--mode lease",
+    "regions": "--regions eu:2,us:2,ap:1 --instances eu:3,us:2 --delay eu-us=40ms --profile wan --ttl 6s",
+}
 NODE_LOADS = [
     "proclaim --clients 1 --leader-only",
     "proclaim --clients 64 --leader-only",
@@ -99,13 +107,24 @@ def fleet(regent: Regent, options: Namespace) -> None:
 
 
 def failovers(driver: Path, regent: Regent, faults: list[str], run_count: int) -> Samples:
-    with lab(regent, "--haproxy", "off", *(["--network"] if any("drop" in fault for fault in faults) else [])):
-        for fault in faults:
-            words = fault.replace("+", " --with-node ")
-            command = f"failover --fault {words} --runs {run_count} --undisturbed {UNDISTURBED_S}s"
-            with bench(driver, regent, command) as report:
-                for one in report["each"]:
-                    yield f"`{fault}`: gap, s", one["gap_ms"] / 1000 if one["resumed"] else float("inf")
-                yield f"`{fault}`: acknowledged rows lost", report["lost_rows"]
-            if report["errors"]:
-                raise Failed(f"{fault}: writes did not resume in {report['errors']} runs")
+    for prefix, layout in LABS.items():
+        chosen = [fault for fault in faults if fault.rpartition(":")[0] == prefix]
+        if not chosen:
+            continue
+        needs_network = prefix == "regions" or any("drop" in fault for fault in chosen)
+        with lab(regent, "--haproxy", "off", *layout.split(), *(["--network"] if needs_network else [])):
+            for fault in chosen:
+                yield from gaps(driver, regent, fault, run_count)
+
+
+def gaps(driver: Path, regent: Regent, fault: str, run_count: int) -> Samples:
+    words = fault.rpartition(":")[2].replace("+", " --with-node ")
+    if fault == "regions:switchover":
+        words += " --to-region us,eu"
+    command = f"failover --fault {words} --runs {run_count} --undisturbed {UNDISTURBED_S}s"
+    with bench(driver, regent, command) as report:
+        for one in report["each"]:
+            yield f"`{fault}`: gap, s", one["gap_ms"] / 1000 if one["resumed"] else float("inf")
+        yield f"`{fault}`: acknowledged rows lost", report["lost_rows"]
+    if report["errors"]:
+        raise Failed(f"{fault}: writes did not resume in {report['errors']} runs")
