@@ -242,7 +242,7 @@ async fn seconds(work: impl Future) -> f64 {
 }
 
 /// The three servers of a lab share its cores, so the comparison is held against a `COPY` on each of them at
-/// once. docs/performance.md also has the figures against a single one.
+/// once. The test also prints the ratio to a single one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_comparison_takes_at_most_twice_as_long_as_a_copy_in_constant_memory() {
     let (site, primary) = up("verify-speed").await;

@@ -1,7 +1,6 @@
 //! From the entry that opens the routes, as the first node's log has it, to the first call or session of
 //! a client at the new primary, or to the last watch that knows. The instances are played, so that no
-//! database takes the processors meanwhile. `REGENT_FLIPS=30 cargo test --release` for the rows of
-//! docs/performance.md.
+//! database takes the processors meanwhile. `REGENT_FLIPS` sets the number of runs.
 
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};

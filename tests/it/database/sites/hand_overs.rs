@@ -98,7 +98,7 @@ async fn both_sites_write_and_hand_overs_lose_nothing() {
 async fn two_hundred_hand_overs_lose_nothing() {
     let Some(pair) = Pair::up("hand-overs", &[]).await else { return };
     let writers = Writers::start(&pair).await;
-    // The figure of docs/performance.md is for a release build on a quiet machine.
+    // A release build on a quiet machine needs a tenth of this.
     assert!(to_and_fro(&pair, &writers, 200).await < Duration::from_millis(500));
     writers.verify(&pair).await;
 }
