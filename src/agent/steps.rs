@@ -345,10 +345,7 @@ impl Tools {
         let declared = self.declared.iter().find(|one| one.name == *name);
         let outside = self.sources.iter().find(|(_, it)| it == name).map(|(address, _)| address);
         let address = declared.map(|one| &one.address).or(outside).map_or("", String::as_str);
-        let parsed = address.rsplit_once(':').and_then(|(host, port)| {
-            Some((host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?))
-        });
-        parsed.ok_or_else(|| {
+        crate::local::host_and_port(address).ok_or_else(|| {
             let why = match self.declared.is_empty() {
                 true => format!("no coordinator has said yet where {name} is"),
                 false => format!("{name} is not declared any more"),

@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use regent_core::id::Nonce;
 use regent_engine::postgres::Postgres;
-use regent_engine::{Discovery, DiskError, Engine as _, RebuildError, StartAs};
+use regent_engine::{
+    Discovery, DiskError, Engine as _, MemberName, RebuildError, StartAs, Upstream,
+};
 use regent_fencer::AgentId;
 use regent_fencer::wire::StopMode;
 use regent_rpc::tls::Tls;
@@ -22,6 +24,7 @@ use super::options::engine_options;
 use crate::config::AgentConfig;
 use crate::declared;
 use crate::guard::{Guard, GuardError, guard_options};
+use crate::local::host_and_port;
 use crate::notes::Notes;
 
 /// In `state_dir`: the first step is done.
@@ -110,6 +113,9 @@ pub async fn release(
             postgres.prepare_start(&StartAs::Standby { upstream: None }).await?;
             release.is_standby = true;
         }
+        if let Some(primary) = primary(&declared, config.instance.as_str()).filter(|_| !holds) {
+            postgres.leave_relay(primary).await?;
+        }
         note(&mark).map_err(ReleaseError::State)?;
         release.stopped = true;
         return Ok(release);
@@ -118,6 +124,13 @@ pub async fn release(
     std::fs::remove_file(&mark).map_err(ReleaseError::State)?;
     release.done = true;
     Ok(release)
+}
+
+/// The last holder, as the upstream of the instance `me`.
+fn primary(declared: &declared::Declared, me: &str) -> Option<Upstream> {
+    let holder = declared.instances.iter().find(|it| Some(&*it.name) == declared.holder())?;
+    let (host, port) = host_and_port(&holder.address)?;
+    Some(Upstream { host, port, me: MemberName::parse(me).ok()?, slot: Some(me.to_owned()) })
 }
 
 /// What lies there, if it is nothing that could be released.

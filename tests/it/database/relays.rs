@@ -2,11 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::{SERVICE, signal_agent};
+use regent_lab::process::Fault;
 
 use super::cut::can_cut;
 use super::cutover::site::well;
 use super::load::Load;
+use super::release::release;
 use super::rig::{Layout, Rig};
 use crate::cluster::within;
 
@@ -79,4 +81,37 @@ async fn a_region_gets_one_stream_and_outlasts_the_death_of_its_relay_also_in_a_
     rig.declare(|it| it.relays = None).await;
     within(LONG, "direct streams", async || ask(&rig, to, streams).await == "5").await;
     load.all_kept(&rig).await;
+}
+
+/// No agent would advance the primary's slot of a standby that stayed behind its relay.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_released_standby_leaves_its_relay_and_uses_its_slot_on_the_primary() {
+    if !can_cut() {
+        return;
+    }
+    let rig = Rig::up_over_regions("relays-release", Layout::WITH_A_CHAIN).await;
+    let primary = rig.redundant().await;
+    rig.declare(|it| it.relays = Some(true)).await;
+    let relay = chain(&rig, 2, None).await;
+    let behind = (3..6).find(|at| *at != relay).unwrap();
+
+    well(&rig.cluster.verb(&["pause", SERVICE, "--reason", "test"]));
+    for instance in rig.instances().iter().rev() {
+        assert!(signal_agent(instance, Fault::Kill).unwrap());
+    }
+    for at in [primary, behind] {
+        assert_eq!(release(&rig, at, &["--yes"]).0["stopped"], true);
+    }
+    within(LONG, "the deletion", async || {
+        rig.cluster.verb(&["services", "delete", SERVICE, "--yes"]).status.success()
+    })
+    .await;
+    assert_eq!(release(&rig, behind, &["--yes"]).0["released"], true);
+
+    let file = rig.instances()[behind].data_dir().join("postgresql.conf");
+    let text = std::fs::read_to_string(file).unwrap();
+    let setting = |key: &str| text.lines().rfind(|line| line.starts_with(key)).unwrap_or_default();
+    let host = format!("host={} ", rig.instances()[primary].host);
+    assert!(setting("primary_conninfo").replace('\'', "").contains(&host), "{text}");
+    assert!(setting("primary_slot_name").contains(rig.name(behind).as_str()), "{text}");
 }

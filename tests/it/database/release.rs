@@ -14,7 +14,7 @@ use super::upkeep::{apply, until_all_await_restart, well};
 use crate::cluster::{REGENT, until};
 
 /// `regent agent release` of one instance: what it said, and whether it did it.
-fn release(rig: &Rig, at: usize, words: &[&str]) -> (serde_json::Value, bool) {
+pub(super) fn release(rig: &Rig, at: usize, words: &[&str]) -> (serde_json::Value, bool) {
     let out = Command::new(REGENT)
         .args(["-o", "json", "agent", "release", "--config"])
         .arg(rig.instances()[at].config())

@@ -6,8 +6,9 @@ use super::{adopt, initdb, pg_control, release};
 use crate::checks::Review;
 use crate::error::{DiskError, RebuildError};
 use crate::facts::GenerationId;
-use crate::orders::{Secret, Secrets};
+use crate::orders::{RELAYED, Secret, Secrets, Upstream};
 use crate::postgres::auth::passfile;
+use crate::postgres::config::managed::{CONNINFO, Managed};
 use crate::postgres::config::review;
 use crate::postgres::instance::Postgres;
 use crate::postgres::{AdoptChoices, Running, Survey};
@@ -110,6 +111,23 @@ impl Postgres {
     pub async fn adopt(&self, ask: &AdoptChoices) -> Result<GenerationId, RebuildError> {
         let _turn = self.turn().await;
         adopt::adopt(&self.options, self.programs(), ask).await
+    }
+
+    /// Points a stopped standby at `primary` if it has streamed from a relay (D20). Without an agent,
+    /// nothing would advance its slot on the primary, or replace a relay that fails.
+    ///
+    /// # Errors
+    /// When a file cannot be read or written.
+    pub async fn leave_relay(&self, primary: Upstream) -> Result<(), DiskError> {
+        self.change(move |options, programs| {
+            let mut managed = Managed::load(&options.data_dir, programs.owner)?;
+            if !managed.get(CONNINFO).contains(RELAYED) {
+                return Ok(());
+            }
+            managed.upstream(&primary, options);
+            managed.store()
+        })
+        .await
     }
 
     /// Makes a closed directory an ordinary one, which starts with its own settings. Call it only
