@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod approvals;
+mod bench;
 mod bindings;
 mod clients;
 mod cluster;

@@ -16,7 +16,7 @@ use crate::render::progress;
 /// Options of `bench keepalive`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Example: the figures of docs/performance.md
+Example:
   regent bench keepalive --dir /tmp/lab --clients 100000 --ttl 10s --seconds 600 -o json
 ")]
 pub struct Args {

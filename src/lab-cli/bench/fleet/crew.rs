@@ -45,8 +45,6 @@ const AWAKE: Duration = Duration::from_secs(1);
 const SERVES_WITHIN: Duration = Duration::from_secs(60);
 /// After a failover the lost instance comes back, and has so long until the next one.
 const REST: Duration = Duration::from_millis(500);
-/// A service cannot be removed while a lease of it may be held.
-const LAPSED: Duration = Duration::from_secs(5);
 
 /// One service.
 struct Played {
@@ -104,6 +102,20 @@ async fn declare(client: &Client, spec: &ServiceSpec) -> Outcome {
                 return Err(from_call("declare a service", &error));
             }
             Err(_) => tokio::time::sleep(AWAKE).await,
+        }
+    }
+}
+
+/// The nodes refuse the removal until the service's lease has lapsed. A new leader begins that wait again.
+async fn remove(client: &Client, name: &ServiceName) -> Outcome {
+    let until = Instant::now() + SERVES_WITHIN;
+    loop {
+        let Err(error) = client.delete_service(name, Expect::Any).await else { return Ok(()) };
+        match error.kind() {
+            // An earlier attempt had an unknown outcome, and succeeded.
+            CallErrorKind::NotFound => return Ok(()),
+            _ if Instant::now() < until => tokio::time::sleep(AWAKE).await,
+            _ => return Err(from_call("remove the services of this measurement", &error)),
         }
     }
 }
@@ -255,11 +267,8 @@ impl Crew {
     /// Ends all agents, and removes the services.
     pub async fn dismiss(mut self, client: &Client) -> Outcome {
         self.tasks.shutdown().await;
-        tokio::time::sleep(LAPSED).await;
         for played in self.services.values() {
-            let removed = client.delete_service(&played.name, Expect::Any).await;
-            removed
-                .map_err(|error| from_call("remove the services of this measurement", &error))?;
+            remove(client, &played.name).await?;
         }
         Ok(())
     }

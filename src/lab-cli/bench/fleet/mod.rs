@@ -33,7 +33,7 @@ const CALM: Duration = Duration::from_secs(5);
 /// Options of `bench fleet`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Example: the figures of docs/performance.md
+Example:
   regent lab up --dir /tmp/lab --nodes-only
   regent bench fleet --dir /tmp/lab --services 100,300,1000 --seconds 20 --failovers 20 -o json
 
