@@ -81,8 +81,8 @@ async fn a_restore_brings_deleted_rows_back() {
     restores_and_goes_back(site).await;
 }
 
-/// Half of the steps that pgBackRest takes. Each WAL file costs two starts of Python, and each step adds files to
-/// all later restores.
+/// Half of the steps that pgBackRest takes. Each WAL file costs two starts of Python, and each step adds
+/// files to all later restores.
 #[tokio::test(flavor = "multi_thread")]
 async fn each_moment_has_the_rows_of_the_ledger() {
     use ledger::Step::*;
