@@ -112,6 +112,8 @@ class Singleton(Stage):
         words = ["election", "campaign", "e", "--ttl", "3s", "--exec", *job]
         command = [REGENT, "lab", "exec", "--dir", self.dir / "lab", "--as", "client", "--", *words]
         self.addCleanup(lambda: send(signal.SIGKILL, *processes(self.dir / "record")))
+        # Under nohup, children would inherit an ignored SIGHUP. A handler here gives them the default action.
+        self.addCleanup(signal.signal, signal.SIGHUP, signal.signal(signal.SIGHUP, lambda *_: None))
         for turn, (before, number) in enumerate([([], signal.SIGHUP), (["nohup"], signal.SIGTERM)], 1):
             process = self.enterContext(subprocess.Popen([*before, *command], stdout=subprocess.DEVNULL))
             self.addCleanup(process.kill)
