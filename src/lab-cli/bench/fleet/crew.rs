@@ -108,13 +108,14 @@ async fn declare(client: &Client, spec: &ServiceSpec) -> Outcome {
 
 /// The nodes refuse the removal until the service's lease has lapsed. A new leader begins that wait again.
 async fn remove(client: &Client, name: &ServiceName) -> Outcome {
+    let is_final = |kind| matches!(kind, CallErrorKind::Invalid | CallErrorKind::NotAllowed);
     let until = Instant::now() + SERVES_WITHIN;
     loop {
         let Err(error) = client.delete_service(name, Expect::Any).await else { return Ok(()) };
         match error.kind() {
             // An earlier attempt had an unknown outcome, and succeeded.
             CallErrorKind::NotFound => return Ok(()),
-            _ if Instant::now() < until => tokio::time::sleep(AWAKE).await,
+            kind if !is_final(kind) && Instant::now() < until => tokio::time::sleep(AWAKE).await,
             _ => return Err(from_call("remove the services of this measurement", &error)),
         }
     }

@@ -296,7 +296,10 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let hint = "the machine, or the nodes' limits.max_connections, may be too small: \
                 try fewer services in a new lab";
     match measured.map_err(|error| error.hint(hint))?.unreplaced() {
-        0 => fleet.crew.dismiss(&fleet.client).await,
+        0 => {
+            fleet.say("removing the services as their leases lapse");
+            fleet.crew.dismiss(&fleet.client).await
+        }
         left => {
             Err(CliError::unreachable(format!("{left} primaries were not replaced")).hint(hint))
         }
