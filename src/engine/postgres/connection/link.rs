@@ -38,7 +38,7 @@ const SILENT: Duration = Duration::from_secs(10);
 /// What every session sets for itself. The server takes these from the connection before those of role
 /// and database. Only settings that each of the versions 13 to 18 knows, and that a role without
 /// privileges may change: another one here would refuse the login.
-const SETTINGS: [(&str, &str); 19] = [
+const SETTINGS: [(&str, &str); 20] = [
     // Names mean the server's own, warnings are heard, and errors do not end the session.
     ("search_path", "pg_catalog"),
     ("role", "none"),
@@ -46,7 +46,7 @@ const SETTINGS: [(&str, &str); 19] = [
     ("exit_on_error", "off"),
     ("row_security", "on"),
     // A hot standby refuses each statement of a serializable transaction.
-    ("default_transaction_isolation", r"read\ committed"),
+    ("default_transaction_isolation", "read committed"),
     ("default_transaction_read_only", "off"),
     ("default_transaction_deferrable", "off"),
     // Texts read as they are written here.
@@ -57,6 +57,7 @@ const SETTINGS: [(&str, &str); 19] = [
     ("TimeZone", "UTC"),
     ("extra_float_digits", "1"),
     // Nothing ends the session but its owner, and nothing makes its small questions slow.
+    ("statement_timeout", "0"),
     ("lock_timeout", "0"),
     ("idle_in_transaction_session_timeout", "0"),
     ("local_preload_libraries", ""),
@@ -67,12 +68,17 @@ const SETTINGS: [(&str, &str); 19] = [
 const LATER: [(u32, &str, &str); 2] =
     [(14, "idle_session_timeout", "0"), (17, "transaction_timeout", "0")];
 
-/// The settings as a connection names them, for a server of this version.
+/// The settings for a server of this version, each as `key=value`.
+pub(crate) fn assignments(version: u32) -> impl Iterator<Item = String> {
+    let later = LATER.into_iter().filter(move |(since, ..)| version >= *since);
+    let all = SETTINGS.into_iter().chain(later.map(|(_, key, value)| (key, value)));
+    all.map(|(key, value)| format!("{key}={value}"))
+}
+
+/// The settings as a connection names them, for a server of this version. A setting that a caller appends
+/// overrides the one here.
 pub(crate) fn settings(version: u32) -> String {
-    let later =
-        LATER.iter().filter(|(since, ..)| version >= *since).map(|(_, key, value)| (key, value));
-    let all = SETTINGS.iter().map(|(key, value)| (key, value)).chain(later);
-    all.map(|(key, value)| format!("-c {key}={value} ")).collect()
+    assignments(version).map(|it| format!("-c {} ", it.replace(' ', r"\ "))).collect()
 }
 
 /// A warning: SQLSTATE and text.
@@ -229,7 +235,7 @@ impl Link {
             .keepalives_idle(SILENT)
             .keepalives_interval(SILENT / 10)
             .application_name("regent")
-            .options(format!("{}-c statement_timeout=0", settings(version)))
+            .options(settings(version))
             .connect_timeout(patience);
         Self::reach_with(options, source, config, by).await
     }

@@ -17,6 +17,7 @@ use crate::orders::{Secret, Secrets};
 use crate::postgres::auth::{passfile, scram};
 use crate::postgres::basebackup::{layout, owned, paths};
 use crate::postgres::config::{libraries, reserved_connections};
+use crate::postgres::connection::link;
 use crate::postgres::connection::loopback;
 use crate::postgres::names::{AGENT, REPLICATION, REWIND};
 use crate::postgres::options::Options;
@@ -126,12 +127,11 @@ pub(crate) async fn single_with(
 ) -> Result<(), RebuildError> {
     // No standby acknowledges in single mode, and the names on disk match none. So no commit may
     // wait for a standby.
-    let args = ["--single", "-c", "exit_on_error=on", "-c", "synchronous_commit=local"];
-    let mut args = args.map(OsStr::new).to_vec();
+    let own = ["exit_on_error=on", "synchronous_commit=local"].map(str::to_owned);
     let config = config.map(|path| format!("config_file={}", path.display()));
-    if let Some(config) = &config {
-        args.extend(["-c".as_ref(), OsStr::new(config)]);
-    }
+    let settings: Vec<_> = link::assignments(programs.version).chain(own).chain(config).collect();
+    let mut args = vec![OsStr::new("--single")];
+    args.extend(settings.iter().flat_map(|it| ["-c", it].map(OsStr::new)));
     args.extend(["-D".as_ref(), options.data_dir.as_os_str(), "postgres".as_ref()]);
     let ended = programs.run("postgres", &args, &[], sql, INIT).await?;
     if ended.ok && !ended.err.contains("ERROR:") && !ended.err.contains("FATAL:") {

@@ -97,7 +97,7 @@ impl Stream {
         database: &str,
     ) -> io::Result<Self> {
         let version = pg_control::data_version(&options.data_dir).map_err(io::Error::other)?;
-        let settings = link::settings(version.unwrap_or(0)) + "-c statement_timeout=0";
+        let settings = link::settings(version.unwrap_or(0));
         let words = ["replication", "database", "database", database, "options", &settings];
         Self::log_in(Self::connect(source).await?, options, source, login, &words).await
     }

@@ -187,8 +187,11 @@ impl Follower {
         // As the owner of each table, the worker would be refused by row security.
         let owner =
             if copy.programs.version >= 16 { ", run_as_owner = true, streaming = off" } else { "" };
+        // The subscription asks the primary for its tables. Older minor versions of PostgreSQL 15 to 18
+        // replace these options with their own.
+        let from = format!("host={host} port={port} user={user} options='-c statement_timeout=0'");
         for (oid, name) in &self.databases {
-            let to = format!("host={host} port={port} user={user} dbname={}", conn_value(name));
+            let to = format!("{from} dbname={}", conn_value(name));
             let sql = format!(
                 "CREATE SUBSCRIPTION regent_upgrade CONNECTION {} PUBLICATION regent_upgrade WITH (
                    copy_data = false, create_slot = false, enabled = false,

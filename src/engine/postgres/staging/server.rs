@@ -100,8 +100,8 @@ impl Psql {
         args.push(self.socket_dir.clone().into());
         let version = self.programs.version;
         let plain = format!(
-            "{} -c synchronous_commit=local -c statement_timeout=0 -c default_transaction_read_only=off \
-             -c client_min_messages=error -c session_replication_role=replica {}",
+            "{} -c synchronous_commit=local -c client_min_messages=error \
+             -c session_replication_role=replica {}",
             link::settings(version),
             if version >= 17 { "-c event_triggers=off" } else { "" }
         );

@@ -16,6 +16,7 @@ use super::{bundle, dirs};
 use crate::capability::StageError;
 use crate::postgres::basebackup::{layout, paths};
 use crate::postgres::config::host_files;
+use crate::postgres::connection::link;
 use crate::postgres::options::Options;
 use crate::postgres::pgdata::{durable, marker, pg_control, start};
 use crate::postgres::programs::Programs;
@@ -146,6 +147,8 @@ async fn run(
         .args(pairs.into_iter().flat_map(|(flag, value)| [OsStr::new(flag), value]));
     // It writes its reports into the working directory.
     command.current_dir(&home.0).env("TZ", "UTC").process_group(0);
+    // The defaults of roles and databases apply to its sessions, in both versions.
+    command.env("PGOPTIONS", link::settings(old.version));
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let failed =
         |source| crate::DiskError::Io { what: "run", path: new.path("pg_upgrade"), source };

@@ -23,15 +23,24 @@ fn done(node: &Node, program: &str, args: &[&str]) {
     assert!(out.status.success(), "{program}: {}", String::from_utf8_lossy(&out.stderr));
 }
 
-/// Starts it as its owner does, and stops it.
-fn once(node: &Node, config: &Path, stop: &str) {
+/// Starts it as its owner does.
+fn start(node: &Node, config: &Path) {
     let dir = node.options.data_dir.to_str().unwrap();
     let socket = node.options.data_dir.parent().unwrap().display().to_string();
     let options = format!("-c config_file={} -k {socket}", config.display());
     // The server keeps the pipes of the program that started it open, so its output goes to a file.
     let log = format!("{dir}.plain.log");
     done(node, "pg_ctl", &["start", "-w", "-D", dir, "-o", &options, "-l", &log]);
-    done(node, "pg_ctl", &["stop", "-w", "-D", dir, "-m", stop]);
+}
+
+fn stop(node: &Node, mode: &str) {
+    let dir = node.options.data_dir.to_str().unwrap();
+    done(node, "pg_ctl", &["stop", "-w", "-D", dir, "-m", mode]);
+}
+
+fn once(node: &Node, config: &Path, mode: &str) {
+    start(node, config);
+    stop(node, mode);
 }
 
 fn put(path: &Path, text: &str) {
@@ -95,6 +104,30 @@ async fn a_cluster_with_its_configuration_elsewhere_is_adopted_and_what_does_not
     assert_eq!(row.get::<_, String>(0), "9MB", "what it included is still read");
     let row = session.query_one("SELECT rolsuper FROM pg_roles WHERE rolname = current_user", &[]);
     assert!(!row.await.unwrap().get::<_, bool>(0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_default_of_the_server_aborts_an_adoption() {
+    let rig = Rig::new();
+    let node = rig.node("a");
+    let dir = &node.options.data_dir;
+    let words = ["-k", "-N", "-U", "postgres", "--auth-local=trust", "--auth-host=reject", "-D"];
+    done(&node, "initdb", &[&words[..], &[dir.to_str().unwrap()]].concat());
+    let config = dir.join("postgresql.conf");
+    let (text, port) = (fs::read_to_string(&config).unwrap(), node.options.port);
+    let defaults = "statement_timeout = 1\ndefault_transaction_read_only = on";
+    put(&config, &format!("{text}\nport = {port}\n{defaults}\n"));
+
+    start(&node, &config);
+    let adoption = async {
+        let survey = node.pg.survey(&ask(true)).await?;
+        node.pg.adopt_running(&survey, &ask(true)).await.map(|()| survey.obstacles)
+    };
+    let obstacles = adoption.await;
+    stop(&node, "fast");
+
+    assert_eq!(obstacles.unwrap(), [""; 0]);
+    node.pg.adopt(&ask(true)).await.unwrap();
 }
 
 fn agents_password(node: &Node) -> regent_engine::Secret {

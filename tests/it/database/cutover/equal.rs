@@ -175,6 +175,8 @@ async fn a_plan_refuses_what_would_fail_late_and_odd_keys_pass() {
     refused(&upgrade(""), "refuses this host's settings");
     site.sql(primary, "ALTER SYSTEM RESET vacuum_defer_cleanup_age").await;
 
+    // The superuser's timeout must cancel no statement of `pg_upgrade` or of the subscription.
+    site.sql(primary, "ALTER ROLE postgres IN DATABASE win1252 SET statement_timeout = 1").await;
     // Only the restore of the schema knows that the new version lacks this column.
     site.sql(primary, "CREATE VIEW flushes AS SELECT buffers_backend FROM pg_stat_bgwriter").await;
     refused(
