@@ -8,9 +8,8 @@ use regent_core::id::{ElectionName, NodeId};
 use regent_core::limits::LEAST_HOLD_MS;
 use regent_rpc::client::{CampaignOptions, Session, SessionOptions};
 use regent_rpc::convert::common::Freshness;
-use tokio::net::TcpListener;
 
-use super::rig::{PATIENCE, Rig, eventually};
+use super::rig::{PATIENCE, Rig, eventually, reserved_address};
 use crate::come_up::Welcome;
 use crate::config::NodeConfig;
 use crate::recover::{RecoverError, RecoverOptions, recover};
@@ -26,11 +25,6 @@ fn election(name: &str) -> ElectionName {
 
 fn admin() -> Principal {
     Principal::new(Role::Admin, "tester")
-}
-
-async fn free_port() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    listener.local_addr().unwrap().to_string()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -49,7 +43,7 @@ async fn two_restores_of_one_backup_are_two_clusters_with_higher_epochs() {
     let mut lives = Vec::new();
     for id in [NodeId(4), NodeId(5)] {
         rig.issue_node(id);
-        let (grpc, http) = (free_port().await, free_port().await);
+        let (grpc, http) = (reserved_address(), reserved_address());
         let config = NodeConfig { join: true, ..rig.config(id, &grpc, &http) };
         let mut options = RestoreOptions {
             backup: backup.clone(),

@@ -13,7 +13,7 @@ use tokio::net::TcpListener;
 use tokio::time::Instant;
 
 use super::audit::overfill_the_window;
-use super::rig::{PATIENCE, Rig, eventually, start_again};
+use super::rig::{PATIENCE, Rig, eventually, reserved_address, start_again};
 use crate::come_up::HELLO_TIMEOUT;
 use crate::config::NodeConfig;
 use crate::members::MAX_ADDITIONS;
@@ -22,10 +22,9 @@ use crate::run::Node;
 /// Adds a node to the cluster of node 1 and gives it a vote.
 async fn join(rig: &Rig) -> (NodeId, Node) {
     let admin = rig.client(Role::Admin);
-    let grpc = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let http = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (grpc_at, http_at) =
-        (grpc.local_addr().unwrap().to_string(), http.local_addr().unwrap().to_string());
+    let (grpc_at, http_at) = (reserved_address(), reserved_address());
+    let grpc = TcpListener::bind(&grpc_at).await.unwrap();
+    let http = TcpListener::bind(&http_at).await.unwrap();
     let member = NewMember { http_address: http_at.clone(), ..new_node(&grpc_at) };
     let id = admin.add_member(&member).await.unwrap().node;
     assert!(id > NodeId(1), "an id of its own");

@@ -8,7 +8,7 @@ use regent_core::id::NodeId;
 use regent_rpc::client::{Client, ClientOptions};
 use regent_rpc::pki;
 use regent_rpc::tls::{Tls, TlsFiles};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio::time::Instant;
 
 use crate::config::{InitialMember, Limits, Listen, Log, NodeConfig, Otlp, Place, Profile};
@@ -17,6 +17,15 @@ use crate::testing::TempDir;
 
 /// Anything that has not happened by then never will.
 pub const PATIENCE: Duration = Duration::from_secs(20);
+
+/// An address that the kernel gives to no other test, also while its node is down: a socket stays bound to it
+/// until the process ends, and never listens.
+pub fn reserved_address() -> String {
+    let socket = Box::leak(Box::new(TcpSocket::new_v4().unwrap()));
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.local_addr().unwrap().to_string()
+}
 
 /// Some nodes, their directories and their CA.
 pub struct Rig {
@@ -34,8 +43,8 @@ impl Rig {
         let mut ports = Vec::new();
         for id in 1..=count {
             issue(&pki_dir, Role::Node, &id.to_string());
-            let grpc = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let http = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let grpc = TcpListener::bind(reserved_address()).await.unwrap();
+            let http = TcpListener::bind(reserved_address()).await.unwrap();
             ports.push((grpc, http));
         }
         let initial: Vec<InitialMember> = ports

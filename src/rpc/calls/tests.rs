@@ -227,9 +227,9 @@ async fn a_node_without_such_streams_and_a_large_request_are_asked_by_themselves
 #[tokio::test]
 async fn nobody_at_the_address_is_told_to_every_caller_at_once() {
     let rig = rig().await;
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    drop(listener);
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
+    closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = closed.local_addr().unwrap().to_string();
     let tls = rig.pki.tls(Role::Client, "app");
     let options = ChannelOptions::default();
     let channel = connect_lazy(&address, tls, ExpectPeer::AnyNode, options).unwrap();

@@ -1,6 +1,6 @@
 //! Notifications about real failovers, to receivers that fail and to a real Alertmanager.
 
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
@@ -52,8 +52,8 @@ async fn a_receiver_that_was_down_for_two_failovers_and_a_new_leader_gets_each_e
 #[tokio::test(flavor = "multi_thread")]
 async fn alertmanager_passes_a_failover_on_also_after_its_restart_and_then_the_resolution() {
     let (mut rig, inbox) = (Rig::up("alertmanager", Mode::Quorum).await, Inbox::new(|_| 200));
-    let (dir, address) =
-        (rig.dir().to_owned(), TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap());
+    let port = regent_lab::ports::free(1).unwrap()[0];
+    let (dir, address) = (rig.dir().to_owned(), SocketAddr::from(([127, 0, 0, 1], port)));
     let config = serde_json::json!({
         "route": { "receiver": "hook", "group_by": ["..."], "group_wait": "1s", "group_interval": "1s" },
         "receivers": [{ "name": "hook", "webhook_configs": [{ "url": inbox.url }] }],

@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::io;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -18,6 +17,7 @@ use regent_engine::{
     StartAs, StartCommand, SyncNames, Upstream,
 };
 use regent_template::{Leftovers, Template};
+use tokio::net::TcpSocket;
 use tokio_postgres::{Client, NoTls};
 
 /// Long enough for a machine that does other things too.
@@ -59,6 +59,7 @@ pub struct Node {
     pub options: Options,
     child: Option<Child>,
     leftovers: Leftovers,
+    _reservation: TcpSocket,
 }
 
 pub struct Rig {
@@ -77,6 +78,15 @@ pub struct Rig {
 /// A password in the form of a random one. It is fixed, because the template has its verifier.
 fn secret(last: char) -> Secret {
     Secret::of(&format!("{}{last}", &"5ec2e7a1".repeat(8)[1..]))
+}
+
+/// Binds a free port without listening. The kernel then gives it to no other test while the server is down,
+/// and the server can still listen on it.
+fn reserve_port() -> TcpSocket {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket
 }
 
 fn is_root() -> bool {
@@ -127,7 +137,8 @@ impl Rig {
     }
 
     pub fn node_with(&self, name: &'static str, change: impl FnOnce(&mut Options)) -> Node {
-        let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        let reservation = reserve_port();
+        let port = reservation.local_addr().unwrap().port();
         let mut options = Options::new(self.base.join(name), port);
         options.run_as = Some(USER.to_owned());
         options.passfile = self.base.join("pass");
@@ -143,7 +154,8 @@ impl Rig {
         }
         change(&mut options);
         let pg = Postgres::new(options.clone()).unwrap();
-        Node { name, pg, options, child: None, leftovers: Leftovers::default() }
+        let leftovers = Leftovers::default();
+        Node { name, pg, options, child: None, leftovers, _reservation: reservation }
     }
 
     /// A running primary with a database for an application, open for clients, unprotected.

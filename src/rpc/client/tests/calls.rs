@@ -66,15 +66,18 @@ async fn a_frozen_node_costs_one_attempt_and_not_the_deadline() {
     }
 }
 
+/// A port that refuses connections. No other test can get it while the socket lives.
+fn closed_port() -> tokio::net::TcpSocket {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    socket
+}
+
 #[tokio::test]
 async fn a_node_that_is_gone_is_passed_over() {
     let fake = Fake::start(1).await;
-    // No process listens there.
-    let gone = {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        listener.local_addr().unwrap().to_string()
-    };
-    let endpoints = vec![gone, fake.addresses[0].clone()];
+    let gone = closed_port();
+    let endpoints = vec![gone.local_addr().unwrap().to_string(), fake.addresses[0].clone()];
     for _ in 0..4 {
         let client = fake.client(&endpoints, ClientOptions::default());
         Session::open(&client, SessionOptions::default()).await.unwrap();
@@ -109,8 +112,8 @@ async fn close_in_turn(
 #[tokio::test]
 async fn a_command_reaches_each_endpoint_in_order_although_hints_name_an_unreachable_address() {
     let fake = Fake::start(3).await;
-    let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    fake.state().modes[..2].fill(Mode::Hint(closed.to_string()));
+    let closed = closed_port();
+    fake.state().modes[..2].fill(Mode::Hint(closed.local_addr().unwrap().to_string()));
     let client = fake.any().in_turn();
     close_in_turn(&client, Safety::Once).await.unwrap();
     let asked = Vec::from_iter(requests(&fake, "close_session").iter().map(|it| it.0));

@@ -210,8 +210,7 @@ async fn a_new_service_gets_the_rows_of_a_moment_and_the_old_one_goes_on() {
     // Below an instance's directory, so that the lab ends its processes.
     let like = &rig.instances()[2];
     let (dir, pki) = (like.dir.join("copy"), rig.cluster.lab.pki_dir());
-    let free = || std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    let (port, http) = (free(), free());
+    let [port, http] = regent_lab::ports::free(2).unwrap()[..] else { panic!("two ports") };
     for dir in [&dir, &dir.join("agent")] {
         fs::create_dir(dir).unwrap();
         give(dir, &like.dir);
