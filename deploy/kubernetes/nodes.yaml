@@ -106,7 +106,7 @@ spec:
                 matchLabels: { app.kubernetes.io/name: regent }
       containers:
         - name: node
-          image: regent:0.3.0
+          image: regent:0.4.0
           args: [server, --config, /etc/regent/config/$(POD).toml]
           env:
             - name: POD
