@@ -43,8 +43,8 @@ pub const FIRST_FEATURE_LEVEL: u32 = 1;
 /// reasons as codes, one record of operations, one kind of approval request, verifications, bindings, and
 /// approvers who guard the whole declaration; 19: the backup that a restore begins with, differences that
 /// end only when found equal, backups with the whole audit chain, permits, and policies for disaster
-/// recovery.
-pub const FEATURE_LEVEL: u32 = 19;
+/// recovery; 20: missing or outdated evidence needs an approval.
+pub const FEATURE_LEVEL: u32 = 20;
 
 /// The level from which snapshots hold the roles of services.
 pub const ROLES_LEVEL: u32 = 2;
@@ -161,6 +161,10 @@ pub const ENGINES_LEVEL: u32 = 19;
 /// The level from which standbys may stream from a relay (D20), and prepare their copies of a physical
 /// upgrade (R10).
 pub const RELAYS_LEVEL: u32 = 19;
+
+/// The level from which `apply` treats missing or outdated evidence as unknown, and so requires an approval
+/// where earlier levels assumed that nothing was lost or that an old primary had stopped.
+pub const EVIDENCE_LEVEL: u32 = 20;
 
 /// This binary is too old for the cluster's level; it must stop before it misreads an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
