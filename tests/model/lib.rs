@@ -14,6 +14,7 @@
 //! [`container`] is F1, F6 and F7 in a pod, and [`last_copy`] is B3b. [`witnesses`] is the hold of lease
 //! mode, K7 and K8, and [`rpo`] the hard RPO, H7 and H8. [`outside`] is section O, and [`sessions`] is Q6.
 //! [`volatile`] and [`singleton`] are lease mode for engines behind drivers, N1 to N14.
+//! [`restore`] is the promotion of a standby after a restore of the coordinators, G1 and G2.
 
 pub mod certificate;
 pub mod container;
@@ -25,6 +26,7 @@ pub mod outside;
 pub mod partitions;
 pub mod permits;
 pub mod rest;
+pub mod restore;
 pub mod role_change;
 pub mod rpo;
 pub mod sessions;

@@ -17,6 +17,7 @@ use crate::outside::{self, Outside};
 use crate::partitions::{self, Partitions};
 use crate::permits::{self, Permits};
 use crate::rest::{self, Outage, Rest};
+use crate::restore::{self, Restore};
 use crate::role_change::{self, Bounds, RoleChange, S1, S2};
 use crate::rpo::{self, Rpo};
 use crate::sessions::{self, Sessions};
@@ -107,6 +108,15 @@ fn the_end_of_a_hold_in_lease_mode_is_proved_and_each_rule_of_witnesses_is_neede
     assert!(holds(model, &model) > 10_000);
     for (rule, property) in witnesses::Rule::ALL {
         breaks(Witnesses { off: Some(rule) }, &rule, property);
+    }
+}
+
+#[test]
+fn no_hold_outlasts_a_promotion_after_a_restore_of_the_coordinators_and_each_rule_is_needed() {
+    let model = Restore::default();
+    assert!(holds(model, &model) > 200);
+    for rule in restore::Rule::ALL {
+        breaks(Restore { off: Some(rule) }, &rule, restore::ONE);
     }
 }
 
