@@ -184,6 +184,16 @@ pub enum Mutant {
     BlockLasts,
     /// H9: an automatic failover for which the policy asks needs a yes.
     PolicyAsks,
+    /// O4: an old shutdown checkpoint counts as the end of the source.
+    SourceStayedDown,
+    /// G1: a standby gets the first grant although the former primary does not report.
+    FormerPrimaryFenced,
+    /// G2: the grant follows the detach at once.
+    WaitsAfterDetach,
+    /// G2: a standby that has not detached does not matter.
+    EachStandbyDetached,
+    /// G2: the wait also ends a hold without witnesses.
+    LoneHoldAsks,
     /// V4: the loss of an area in a drill grants only a candidate with each commit.
     DrillLosesNothing,
     /// R2: an agent obeys an older order of a cutover. The simulator leaves it out with `--omit`.
@@ -206,7 +216,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// The rules that the simulator and the tests of the core leave out, with their names on a command line.
-    pub const ALL: [(Self, &'static str); 84] = [
+    pub const ALL: [(Self, &'static str); 89] = [
         (Self::OutCounts, "out-counts"),
         (Self::CompleteOverSets, "complete-over-sets"),
         (Self::FreeReceipt, "free-receipt"),
@@ -290,6 +300,11 @@ impl Mutant {
         (Self::DeadlineWithinRpo, "deadline-within-rpo"),
         (Self::BlockLasts, "block-lasts"),
         (Self::PolicyAsks, "policy-asks"),
+        (Self::SourceStayedDown, "source-stayed-down"),
+        (Self::FormerPrimaryFenced, "former-primary-fenced"),
+        (Self::WaitsAfterDetach, "waits-after-detach"),
+        (Self::EachStandbyDetached, "each-standby-detached"),
+        (Self::LoneHoldAsks, "lone-hold-asks"),
         (Self::DrillLosesNothing, "drill-loses-nothing"),
     ];
 
@@ -310,7 +325,12 @@ impl Mutant {
 
     /// The rules that tests of the core notice (`decide/roles/tests/mutants.rs`). The simulator hunts the
     /// others.
-    pub const OF_THE_CORE: [Self; 38] = [
+    pub const OF_THE_CORE: [Self; 43] = [
+        Self::SourceStayedDown,
+        Self::FormerPrimaryFenced,
+        Self::WaitsAfterDetach,
+        Self::EachStandbyDetached,
+        Self::LoneHoldAsks,
         Self::DrillLosesNothing,
         Self::WitnessesBind,
         Self::LossOfWitness,

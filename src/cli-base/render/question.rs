@@ -360,6 +360,7 @@ pub fn rules_json(rules: Option<&v1::Approvals>) -> Value {
         "approvers": rules.approvers,
         "two_person": rules.two_person,
         "expire_ms": rules.expire_ms,
+        "explicit_fence_waiver": rules.explicit_fence_waiver,
     })
 }
 

@@ -6,10 +6,17 @@
 
 use super::world::Aim;
 use crate::id::{InstanceName, Revision};
+use crate::mutant::{Mutant, leaves_out};
 use crate::role::Position;
 use crate::role::outside::SourceReport;
 use crate::spec::Follow;
-use crate::time::Reading;
+use crate::time::{Micros, Reading};
+
+/// O4: a takeover must begin within this time after the copy's stream has ended, or its loss is unknown.
+///
+/// A refused connection does not prove that the source is down: it may have restarted on another port, or
+/// behind a firewall that rejects connections. Only the shortness of the time argues against that (A6).
+const TAKEOVER_WITHIN: Micros = Micros::from_ms(5_000);
 
 /// The answer of one listed host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,6 +36,8 @@ pub enum SourceHost {
     Down,
     /// The host does not answer.
     Silent,
+    /// The server is starting or shutting down, so it accepts no client. This is its message.
+    NotReady(String),
     /// Something listens, and has not said what it is. This is why.
     Unclear(String),
 }
@@ -66,6 +75,9 @@ pub struct Source {
     whole_at: Option<Reading>,
     /// The oldest end of the source's WAL that the copy has not reached, and when it was asked for.
     ahead: Option<(Position, Reading)>,
+    /// The last instant until which the source is known to have written nothing that it did not stream to
+    /// the copy. It is `None` before this agent has seen a stream, and after a gap in its observation.
+    observed_until: Option<Reading>,
     /// The end of the copy's WAL whose last record was read, and whether that is a shutdown checkpoint.
     pub last_record: Option<(Position, bool)>,
 }
@@ -79,9 +91,17 @@ fn would_wait(sync_names: &str, stream: &str) -> bool {
 impl SourceLook {
     fn unclear(&self) -> Option<String> {
         self.hosts.iter().find_map(|(address, host)| match host {
-            SourceHost::Unclear(why) => Some(format!("{address}: {why}")),
+            SourceHost::Unclear(why) | SourceHost::NotReady(why) => {
+                Some(format!("{address}: {why}"))
+            }
             _ => None,
         })
+    }
+
+    /// Whether a host may have accepted writes that this probe could not see.
+    fn has_failed(&self) -> bool {
+        let has_failed = |host| matches!(host, &SourceHost::Silent | &SourceHost::Unclear(_));
+        self.hosts.iter().any(|(_, host)| has_failed(host))
     }
 
     /// Each writable host with its system, its end and its names.
@@ -133,7 +153,26 @@ impl Source {
         self.catch_up(copy.at);
         self.ahead = self.ahead.or(primary.map(|at| (at, look.asked)));
         self.catch_up(copy.at);
+        self.observe(&look);
         self.look = Some(look);
+    }
+
+    /// The copy was streaming from the source at this instant.
+    pub fn streamed_at(&mut self, at: Reading) {
+        self.observed_until = Some(self.observed_until.map_or(at, |until| until.later(at)));
+    }
+
+    /// O4: a source that restarts cleanly leaves a shutdown checkpoint at the end of a copy that cannot
+    /// reconnect. So that checkpoint is the end of the source only if the agent has seen the source down ever
+    /// since. Once the takeover has begun, the approver vouches for that, and time no longer counts against
+    /// it.
+    fn observe(&mut self, look: &SourceLook) {
+        let Some(until) = self.observed_until else { return };
+        if look.has_failed() || look.asked.since(until) > TAKEOVER_WITHIN {
+            self.observed_until = None;
+        } else if look.probed_for.is_some() {
+            self.observed_until = Some(until.later(look.asked));
+        }
     }
 
     /// The copy has received this much.
@@ -179,13 +218,14 @@ impl Source {
             behind_ms: self.whole_at.map(|at| now.since(at).as_ms()),
             end: end.map(|(at, _)| at),
             is_shut_down: end.is_some_and(|(_, is_shut_down)| is_shut_down),
+            stayed_down: self.observed_until.is_some() || leaves_out(Mutant::SourceStayedDown),
             passwords: look.passwords,
         })
     }
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::role::Lsn;
@@ -245,6 +285,39 @@ mod tests {
         assert_eq!(aim(&[SourceHost::Down], Some(6)), Aim::Stay);
         assert_eq!(aim(&[SourceHost::Down, stops], Some(5)), Aim::Stay);
         assert_eq!(aim(&[primary(8, 1, "")], Some(5)), Aim::Stay);
+    }
+
+    /// Whether the source counts as down after a stream until second 10, and one probe in each later second.
+    /// The takeover begins at `begins_at`.
+    fn stayed_down(answers: &[SourceHost], begins_at: u64) -> bool {
+        let (mut source, me) = (Source::default(), "pg1".parse().unwrap());
+        let copy = OwnCopy { me: &me, system: Some(7), at: Some(at(2, 100)) };
+        source.streamed_at(Reading::at_us(10_000_000));
+        for (answer, second) in answers.iter().zip(11..) {
+            let probed_for = (second >= begins_at).then_some(Revision(5));
+            let look = look(std::slice::from_ref(answer), second);
+            source.take(SourceLook { probed_for, ..look }, copy);
+        }
+        source.report(None, Reading::at_us(99_000_000)).unwrap().stayed_down
+    }
+
+    #[test]
+    pub fn a_source_stayed_down_only_if_no_probe_failed_and_the_takeover_began_soon() {
+        let down = vec![SourceHost::Down; 60];
+        let after = |first| [&[first][..], &down].concat();
+        assert!(stayed_down(&down, 15), "an approver may take a minute");
+        assert!(stayed_down(&after(SourceHost::NotReady("shutting down".to_owned())), 12));
+        assert!(!stayed_down(&down, 16), "it may have run on another port");
+        assert!(!stayed_down(&after(SourceHost::Unclear("wrong password".to_owned())), 12));
+        assert!(!stayed_down(&after(SourceHost::Silent), 12));
+    }
+
+    #[test]
+    fn an_agent_that_has_seen_no_stream_does_not_know_that_the_source_stayed_down() {
+        let (mut source, me) = (Source::default(), "pg1".parse().unwrap());
+        let copy = OwnCopy { me: &me, system: Some(7), at: Some(at(2, 100)) };
+        source.take(look(&[SourceHost::Down], 1), copy);
+        assert!(!source.report(None, Reading::at_us(1_000_000)).unwrap().stayed_down);
     }
 
     #[test]

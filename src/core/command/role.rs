@@ -13,8 +13,8 @@ use crate::role::outside::TakeoverStep;
 use crate::role::{AgentStart, FenceKind, Loss, Lsn, Phase, Position, Receipt, StopInstant};
 use crate::state::role::question::{Override, Question, Say};
 use crate::state::version::{
-    ANNEX_LEVEL, DRAIN_LEVEL, DRILLS_LEVEL, ENGINES_LEVEL, PREPARE_LEVEL, RECOVERY_LEVEL,
-    REGIONS_LEVEL, RELAYS_LEVEL, REPORTS_LEVEL, ROLES_LEVEL, UPKEEP_LEVEL,
+    ANNEX_LEVEL, DRAIN_LEVEL, DRILLS_LEVEL, ENGINES_LEVEL, EVIDENCE_LEVEL, PREPARE_LEVEL,
+    RECOVERY_LEVEL, REGIONS_LEVEL, RELAYS_LEVEL, REPORTS_LEVEL, ROLES_LEVEL, UPKEEP_LEVEL,
 };
 
 /// The role of one service (protocol.md B, D, G, H).
@@ -326,6 +326,25 @@ pub enum RoleCommand {
         #[n(2)]
         reason: Reason,
     },
+    /// The leader opens a fence although the service has no holder, because its former primary does not
+    /// report (G1).
+    #[n(31)]
+    #[serde(skip)]
+    FenceFormer {
+        #[n(0)]
+        reason: Reason,
+    },
+    /// Under such a fence, the leader has waited for `waited_ms` since these standbys detached (G2).
+    #[n(32)]
+    #[serde(skip)]
+    OutwaitFormer {
+        #[n(0)]
+        fence: Revision,
+        #[n(1)]
+        standbys: BTreeSet<InstanceName>,
+        #[n(2)]
+        waited_ms: u64,
+    },
 }
 
 impl RoleCommand {
@@ -362,6 +381,7 @@ impl RoleCommand {
             | Self::CastVote { .. } => REGIONS_LEVEL,
             Self::RecordHistory { .. } => ENGINES_LEVEL,
             Self::ChooseRelays { .. } => RELAYS_LEVEL,
+            Self::FenceFormer { .. } | Self::OutwaitFormer { .. } => EVIDENCE_LEVEL,
             Self::PlanToRegion { .. } => ANNEX_LEVEL,
             Self::HoldBack { .. } => DRILLS_LEVEL,
             Self::CloseRoutes { .. } => DRAIN_LEVEL,
@@ -378,12 +398,12 @@ impl RoleCommand {
             }
             Self::HoldBack { .. } | Self::AskFirst { .. } => "failover.hold_back",
             Self::CloseRoutes { .. } => "role.drain",
-            Self::OpenFence { .. } => "role.fence",
+            Self::OpenFence { .. } | Self::FenceFormer { .. } => "role.fence",
             Self::CutStandbys { .. } => "role.cut",
             Self::TakeOverFence { .. } => "role.take_over",
             Self::RecordReceipt { .. } => "role.receipt",
             Self::OrderFetch { .. } => "role.fetch",
-            Self::LapseHold { .. } => "role.hold",
+            Self::LapseHold { .. } | Self::OutwaitFormer { .. } => "role.hold",
             Self::BeginHook { .. } => "hook.begin",
             Self::EndHook { .. } => "hook.end",
             Self::GrantRole { .. } => "role.grant",

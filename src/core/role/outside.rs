@@ -40,6 +40,9 @@ pub struct SourceReport {
     pub end: Option<Position>,
     /// The last record before that end is a shutdown checkpoint.
     pub is_shut_down: bool,
+    /// The agent knows that the source has not run again since the copy's stream ended (O4). An agent of
+    /// release 0.3.0 does not track this, and so reports `false`.
+    pub stayed_down: bool,
     /// A short checksum of the passwords that Regent's roles will get.
     pub passwords: u32,
 }
@@ -59,7 +62,7 @@ pub struct SourceEnd {
     /// The furthest WAL that an agent has seen, at the source or in its copy.
     #[n(3)]
     pub tip: Position,
-    /// The candidate's last record is a shutdown checkpoint.
+    /// The candidate's last record is a shutdown checkpoint, and the source has not run again since.
     #[n(4)]
     pub is_shut_down: bool,
     /// The candidate has each commit that is older than this, in milliseconds.

@@ -32,11 +32,21 @@ pub struct Approvals {
     /// How long a question waits for its answers, and an approval for its use, in milliseconds; 0: no end.
     #[n(3)]
     pub expire_ms: u64,
+    /// Only `approve --unproven-fence` waives the proof that the old primary has stopped; `None` means false.
+    #[n(4)]
+    #[serde(skip)]
+    pub explicit_fence_waiver: Option<bool>,
 }
 
 impl Default for Approvals {
     fn default() -> Self {
-        Self { needed: 1, approvers: Vec::new(), two_person: false, expire_ms: 0 }
+        Self {
+            needed: 1,
+            approvers: Vec::new(),
+            two_person: false,
+            expire_ms: 0,
+            explicit_fence_waiver: None,
+        }
     }
 }
 
@@ -49,6 +59,11 @@ impl Approvals {
     /// Whether it takes more than any one approver.
     pub fn is_guarded(&self) -> bool {
         self.two_person || self.needed > 1 || !self.approvers.is_empty()
+    }
+
+    /// Whether the policy sets `explicit_fence_waiver`.
+    pub fn needs_explicit_waiver(&self) -> bool {
+        self.explicit_fence_waiver == Some(true)
     }
 
     pub(super) fn admits_more_than(&self, was: &Self) -> bool {

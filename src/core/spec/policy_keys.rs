@@ -9,8 +9,8 @@ use super::policy_key::KeyKind::{Flag, List, Number, Optional, Small, Table, Tex
 use super::policy_key::{KeyValue, Keys, PolicyKey};
 use super::{Check, Follow, OnRpo, Policy, VerifyPolicy};
 use crate::state::version::{
-    DETECTION_LEVEL, DRAIN_LEVEL, DRILLS_LEVEL, FIRST_FEATURE_LEVEL, PLACEMENT_LEVEL,
-    RECOVERY_LEVEL, REGIONS_LEVEL, RELAYS_LEVEL, STRICT_LEVEL, VERIFY_LEVEL,
+    DETECTION_LEVEL, DRAIN_LEVEL, DRILLS_LEVEL, EVIDENCE_LEVEL, FIRST_FEATURE_LEVEL,
+    PLACEMENT_LEVEL, RECOVERY_LEVEL, REGIONS_LEVEL, RELAYS_LEVEL, STRICT_LEVEL, VERIFY_LEVEL,
 };
 use crate::verify::Effort;
 
@@ -187,6 +187,16 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
         allowed: "0, or at least 10000 and twice `hold_limit_ms`",
         comment: "a question is asked anew after this time. 0: never",
         meaning: "an approval request expires, and Regent asks again, after this time. 0: never", ..KEY },
+    PolicyKey { name: "approvals.explicit_fence_waiver",
+        kind: Flag(|it| it.approvals.explicit_fence_waiver.get_or_insert_default()), level: EVIDENCE_LEVEL,
+        guard: IfWeaker(17, |was, now| {
+            was.approvals.needs_explicit_waiver() && !now.approvals.needs_explicit_waiver()
+        }),
+        example: "true",
+        comment: "true: only `approve --unproven-fence` promotes without proof of a fence",
+        meaning: "only `regent approve --unproven-fence` [waives the proof](concepts.md#loss-and-approvals) \
+            that the old primary has stopped. Recommended: without it, a plain `approve` can cause split \
+            brain", ..KEY },
     PolicyKey { name: "await_routers", kind: Table,
         comment: "how long a switchover waits for the routers of its clients",
         meaning: "how long an operation waits for load balancers and other routers that follow the service: \

@@ -173,7 +173,7 @@ pub(super) fn begin_incarnation(
     let sessions = draft.rows().sessions().len();
     let grants_held_ms = hold_ms.unwrap_or_else(|| hold_for(draft.rows()));
     super::annex::begin_anew(draft);
-    role::life::begin_anew(draft);
+    role::life::begin_anew(draft, grants_held_ms);
     draft.void_sessions();
     unadopt_services(draft);
     let was = row.incarnation;

@@ -34,6 +34,7 @@ pub(super) fn spec(databases: &Databases) -> Result<ServiceSpec, DatabaseError> 
     let is_site = databases.instances.iter().any(|one| one.site.is_some());
     let engine = if databases.engine.is_postgres() { Engine::Postgres } else { Engine::Driver };
     let mut usual = Policy::default_for(databases.mode);
+    usual.approvals.explicit_fence_waiver = Some(true);
     if engine == Engine::Driver {
         // The bound must cover a lease, or the loss of a host waits for an approver.
         usual.loss_bound.max_ms = usual.loss_bound.max_ms.max(databases.ttl_ms / 5 * 6);

@@ -115,6 +115,7 @@ fn source_out(it: &SourceReport) -> v1::SourceReport {
         behind_ms: it.behind_ms,
         end: it.end.as_ref().map(position_out),
         shut_down: it.is_shut_down,
+        stayed_down: it.stayed_down,
         passwords: it.passwords,
     }
 }
@@ -131,6 +132,7 @@ fn source_in(it: v1::SourceReport) -> Box<SourceReport> {
         behind_ms: it.behind_ms,
         end: it.end.map(position_in),
         is_shut_down: it.shut_down,
+        stayed_down: it.stayed_down,
         passwords: it.passwords,
     })
 }

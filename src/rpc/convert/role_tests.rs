@@ -205,6 +205,7 @@ fn observation() -> impl Strategy<Value = Observation> {
                 behind_ms: Some(3),
                 end: Some(Position::default()),
                 is_shut_down: true,
+                stayed_down: true,
                 passwords: 9,
                 ..Default::default()
             })

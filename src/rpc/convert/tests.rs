@@ -75,6 +75,7 @@ fn policy() -> impl Strategy<Value = Policy> {
             approvers: placement.data_regions.clone(),
             two_person: k[1] % 2 == 0,
             expire_ms: n[5],
+            explicit_fence_waiver: (k[0] % 2 == 0).then_some(true),
         },
         tags: vec!["shop".to_owned()],
         detection: regent_core::spec::Detection {

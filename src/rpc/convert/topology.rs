@@ -177,8 +177,9 @@ fn weights_in(weights: &BTreeMap<String, u32>) -> Result<ReadWeights, Invalid> {
 }
 
 pub(super) fn approvals_out(rules: &Approvals) -> v1::Approvals {
-    let Approvals { needed, approvers, two_person, expire_ms } = rules.clone();
-    v1::Approvals { needed: Some(needed), approvers, two_person, expire_ms }
+    let Approvals { needed, approvers, two_person, expire_ms, .. } = rules.clone();
+    let explicit_fence_waiver = rules.needs_explicit_waiver();
+    v1::Approvals { needed: Some(needed), approvers, two_person, expire_ms, explicit_fence_waiver }
 }
 
 /// A policy for the wire; everything is set.
@@ -301,6 +302,7 @@ fn field<'a>(it: &'a mut v1::Policy, key: &PolicyKey) -> Option<Field<'a>> {
         "approvals.approvers" => List(&mut of(&mut it.approvals).approvers),
         "approvals.two_person" => Flag(&mut of(&mut it.approvals).two_person),
         "approvals.expire_ms" => Number(&mut of(&mut it.approvals).expire_ms),
+        "approvals.explicit_fence_waiver" => Flag(&mut of(&mut it.approvals).explicit_fence_waiver),
         "await_routers.percent" => Small(&mut of(&mut it.await_routers).percent),
         "await_routers.within_ms" => MaybeNumber(&mut of(&mut it.await_routers).within_ms),
         "check.user" => Text(&mut of(&mut it.check).user),

@@ -1141,6 +1141,9 @@ pub struct Approvals {
     /// How long a question waits for its answers, and an approval for its use. 0: no end.
     #[prost(uint64, tag = "4")]
     pub expire_ms: u64,
+    /// True: only an approval with `unproven_fence` waives the proof that the old primary has stopped.
+    #[prost(bool, tag = "5")]
+    pub explicit_fence_waiver: bool,
 }
 /// Where the copies of a service may be, and whose acknowledgement a commit waits for.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2681,6 +2684,9 @@ pub struct SourceReport {
     /// A short checksum of the passwords that Regent's roles will get.
     #[prost(uint32, tag = "10")]
     pub passwords: u32,
+    /// True: the agent knows that the source has not run again since the copy's stream ended.
+    #[prost(bool, tag = "11")]
+    pub stayed_down: bool,
 }
 /// The transactions that a rewind discards, whether or not their commits were acknowledged.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

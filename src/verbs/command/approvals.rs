@@ -68,7 +68,8 @@ pub enum Verb {
 pub struct Approve {
     #[command(flatten)]
     answer: VoteArgs,
-    /// Do not wait for proof that the old primary has stopped. What it still acknowledges is lost
+    /// Do not wait for proof that the old primary has stopped. What it still acknowledges is lost.
+    /// Without the policy key approvals.explicit_fence_waiver, some requests imply this flag
     #[arg(long)]
     unproven_fence: bool,
 }
@@ -220,6 +221,9 @@ fn listing(rows: &[v1::Operation]) -> String {
                 .unwrap_or_else(|| "pending".to_owned()),
         ]);
         texts.pair(&format!("{}:", approval.id), &approval.question);
+        if let Some(risk) = waiver_risk(row) {
+            texts.pair(" ", risk);
+        }
     }
     format!("{table}\n{texts}")
 }
@@ -236,6 +240,9 @@ pub async fn deny(context: &Context, args: VoteArgs) -> Outcome {
 
 async fn answer(context: &Context, args: VoteArgs, granted: bool, unproven_fence: bool) -> Outcome {
     let cluster = Cluster::open(&context.globals)?;
+    if granted && !unproven_fence {
+        warn_of_waiver(context, &cluster, &args).await;
+    }
     let request = v1::AnswerApprovalRequest {
         request: cluster.request(),
         service: args.service,
@@ -250,6 +257,32 @@ async fn answer(context: &Context, args: VoteArgs, granted: bool, unproven_fence
         .await?;
     answered_so(context, approval, granted, &answered);
     Ok(())
+}
+
+/// Prints the risk before an approval that waives the fence although the approver did not pass the flag. If
+/// the requests cannot be listed, the vote itself reports the problem.
+async fn warn_of_waiver(context: &Context, cluster: &Cluster, args: &VoteArgs) {
+    let request = v1::ListApprovalsRequest { service: args.service.clone(), ..Default::default() };
+    let Ok(listed) = list(cluster, request).await else { return };
+    let is_answered = |row: &&v1::Operation| row.approval.iter().any(|it| it.id == args.approval);
+    if let Some(risk) = listed.operations.iter().find(is_answered).and_then(waiver_risk) {
+        context.out.note(&format!(
+            "warning: {risk} To require --unproven-fence for this, set \
+             approvals.explicit_fence_waiver = true in the policy."
+        ));
+    }
+}
+
+/// The risk of a pending request whose plain approval waives the fence.
+fn waiver_risk(row: &v1::Operation) -> Option<String> {
+    let asked = row.approval.as_ref().filter(|it| it.without_out && it.answer.is_none())?;
+    let (candidate, old) = (&asked.candidate, &row.from);
+    (!row.over && row.to.is_empty()).then(|| {
+        format!(
+            "Approving promotes {candidate} without proof that {old} has stopped. If {old} still \
+             runs, there will be two primaries, and the writes on {old} will be lost."
+        )
+    })
 }
 
 /// Says where the request stands. An older node does not tell: there each answer decides.
@@ -386,6 +419,17 @@ mod tests {
                 assert!(joined.contains(whole.trim()), "{text}");
             }
         }
+    }
+
+    #[test]
+    fn the_list_says_which_approval_waives_the_fence() {
+        let mut row = failover("orders");
+        let words = |row: &v1::Operation| {
+            Vec::from_iter(listing(std::slice::from_ref(row)).split_whitespace()).join(" ")
+        };
+        assert!(!words(&row).contains("two primaries"));
+        row.approval.as_mut().expect("a request").without_out = true;
+        assert!(words(&row).contains("without proof that pg1 has stopped"), "{}", words(&row));
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::ops::ControlFlow;
 
+use regent_core::decide::roles::verdict::SILENT_AFTER;
 use regent_rpc::convert::pairs::pair_spec_in;
 use regent_rpc::convert::topology::spec_in;
 use regent_rpc::convert::upkeep::settings_in;
@@ -13,7 +14,7 @@ use serde_json::{Value, json};
 pub use super::apply::Apply;
 use super::apply::{apply, expect};
 use super::election::Read;
-use super::{pairs, role_change};
+use super::{explanation, pairs, role_change};
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::declare::{self, Declaration};
@@ -262,6 +263,7 @@ async fn delete(context: &Context, name: String, expect_revision: Option<u64>) -
     if !name.is_empty() && !pairs::find(&cluster, &name, None).await.is_empty() {
         return pairs::declared::delete(context, &cluster, name, expect(expect_revision)).await;
     }
+    let holder = former_primary(&cluster, &name).await?;
     let request = v1::DeleteServiceRequest {
         request: cluster.request(),
         name: name.clone(),
@@ -271,7 +273,36 @@ async fn delete(context: &Context, name: String, expect_revision: Option<u64>) -
         cluster.call(&format!("delete service {name:?}"), method::DELETE_SERVICE, &request).await?;
     let result = || json!({ "deleted": name, "stamp": json::stamp(&answer.stamp) });
     context.out.value(result, || format!("{name} is deleted"));
+    if let Some(holder) = holder {
+        context.out.note(&format!(
+            "Deleting a service stops no server. Check that {holder} has stopped before you make \
+             another server primary."
+        ));
+    }
     Ok(())
+}
+
+/// The primary of a service that is about to be deleted. An expired lease does not prove that it has stopped,
+/// because it may be holding (protocol.md K), so this fails while a standby still streams from it.
+async fn former_primary(cluster: &Cluster, service: &str) -> Outcome<Option<String>> {
+    // The deletion itself reports an unknown service, or unreachable coordinators.
+    let Ok(seen) = explanation::ask(cluster, service).await else { return Ok(None) };
+    let Some(role) = seen.role.filter(|role| !role.holder.is_empty()) else { return Ok(None) };
+    let streams = |one: &&v1::InstanceView| {
+        let fact = one.fact.as_ref();
+        let fact = fact.filter(|it| it.lost_ms.is_none() && it.age_ms <= SILENT_AFTER.as_ms());
+        let receiver = fact.and_then(|it| it.observation.as_ref()?.receiver.as_ref());
+        receiver.is_some_and(|it| it.streams && it.from == role.holder)
+    };
+    // While the lease is valid, the coordinators refuse the deletion themselves.
+    match seen.instances.iter().find(streams).filter(|_| !role.lapsed.is_empty()) {
+        Some(standby) => Err(CliError::refused(format!(
+            "the lease of {} has expired, but it is still running and streaming to {}",
+            role.holder, standby.instance
+        ))
+        .hint("stop the primary first: see \"Release a service\" in docs/postgres.md")),
+        None => Ok(Some(role.holder)),
+    }
 }
 
 async fn release(context: &Context, name: String, reason: String) -> Outcome {

@@ -282,7 +282,8 @@ mod tests {
         assert!(settings.parameters.contains_key("work_mem") && settings.access.is_some());
         assert_eq!(spec.name.as_str(), "orders");
         assert_eq!(spec.instances.len(), 3);
-        let defaults = Policy { survive: Survive::Zone, ..Policy::default_for(Mode::Quorum) };
+        let mut defaults = Policy { survive: Survive::Zone, ..Policy::default_for(Mode::Quorum) };
+        defaults.approvals.explicit_fence_waiver = Some(true);
         assert_eq!(spec.policy, defaults, "the template says that it shows the defaults");
     }
 

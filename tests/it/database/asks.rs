@@ -71,6 +71,7 @@ mod basic {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_loss_beyond_the_bound_is_asked_for_and_an_approval_promotes() {
         let mut rig = strict("approve").await;
+        rig.declare(|policy| policy.approvals.explicit_fence_waiver = None).await;
         let old = rig.redundant().await;
         let load = Load::start(&rig).await;
         // Without root the fencer can be weak. Then the approval stands in for the lapse.

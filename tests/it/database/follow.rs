@@ -339,3 +339,31 @@ async fn a_copy_spares_its_source_outlasts_its_losses_and_shows_the_loss_after_a
     load.progress(100).await;
     load.all_kept(&rig).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_source_that_restarts_and_locks_the_copies_out_makes_the_takeover_show_a_loss() {
+    let (mut rig, ground) = Rig::laid_out("follow-restart", Mode::Quorum).await;
+    let source = Source::up(&rig, &ground, "scram-sha-256");
+    source.follow(&mut rig, &ground, "").await;
+    source.reaches(0, &rig, &[0, 1, 2]).await;
+    let prepared = rig.cluster.json(&[&TAKEOVER[..], &["--prepare"]].concat());
+    vote(&rig, "approve", prepared["approval"].as_u64().unwrap());
+
+    // The copies receive the shutdown checkpoint of the restart, and nothing after it.
+    source.ctl(1, &["stop"]);
+    source.sql(0, "ALTER ROLE copy PASSWORD 'rotated'");
+    source.ctl(0, &["stop"]);
+    source.servers[0].start();
+    source.sql(0, "CREATE TABLE unseen ()");
+    let failures = || said(&rig, &["status", "orders"]).1.matches("authentication failed").count();
+    until("a failed probe of each agent", async || failures() == 3).await;
+    source.ctl(0, &["stop"]);
+
+    assert!(!said(&rig, &[&TAKEOVER[..], &["--within", "100ms"]].concat()).0);
+    until("a request that shows the loss", async || {
+        assert_eq!(rig.role().await.holder, "", "the prepared approval allowed no loss");
+        let mut open = rig.questions().await.into_iter().filter_map(|it| it.approval);
+        open.any(|it| it.question.contains("may have run again"))
+    })
+    .await;
+}

@@ -17,6 +17,7 @@
 //! - [`cutover`]: restores and upgrades of the whole service.
 //! - [`drills`]: rehearsals, freezes and forecasts. [`disasters`]: failovers that ask, and lost areas.
 //! - [`witnesses`]: a hold in lease mode. [`rpo`]: commits wait for the other region.
+//! - [`recovered`]: a hold outlasts a recovery of the coordinators.
 //! - [`asks`]: a loss that people must allow. [`strange`]: what must be refused.
 //! - [`kernel`]: neither agent nor fencer guards the primary, so that the kernel has to end it.
 //! - [`fencer`]: the fencer ends or stops. [`rebuilt`]: a directory of no use is copied anew.
@@ -68,6 +69,7 @@ mod proxy;
 mod pulse;
 mod reads;
 mod rebuilt;
+mod recovered;
 mod recovery;
 mod regions;
 mod relays;

@@ -96,7 +96,14 @@ async fn a_region_that_is_gone_is_left_when_people_say_so_and_comes_back_as_stan
     assert_eq!(asked.candidate, "pg4");
     assert!(asked.question.contains("ms of commits are lost"), "{}", asked.question);
     let answered = Instant::now();
-    rig.cluster.verb(&["approve", SERVICE, &asked.id.to_string(), "--reason", "burnt"]);
+    rig.cluster.verb(&[
+        "approve",
+        SERVICE,
+        &asked.id.to_string(),
+        "--unproven-fence",
+        "--reason",
+        "burnt",
+    ]);
     let first = load.resumed(fault, Some(old)).await;
     assert_eq!(first.host, FAR);
     println!("writes {:?} after the approval", first.done - answered);

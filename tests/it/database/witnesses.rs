@@ -37,7 +37,7 @@ pub fn span_of(ledger: &Ledger, lost: &[i64]) -> Duration {
     times().max().zip(times().min()).map_or(Duration::ZERO, |(last, first)| last - first)
 }
 
-async fn holds(rig: &Rig, count: usize) {
+pub async fn holds(rig: &Rig, count: usize) {
     rig.declare(|policy| policy.on_coordinator_loss = CoordinatorLoss::Hold).await;
     let names_them = |it: &v1::HolderReport| it.hold.iter().any(|it| it.witnesses.len() == count);
     renewal(rig, "a renewal that names the hold", names_them).await;

@@ -187,6 +187,8 @@ on_coordinator_loss = "hold"
 "#
         )
     };
+    text += "# Only `regent approve --unproven-fence` waives the proof that the old primary stopped.\n\
+             approvals.explicit_fence_waiver = true\n";
     for host in &service.hosts {
         let (name, address, locality) = (&host.name, address(host, service.port), locality(host));
         text += &format!(

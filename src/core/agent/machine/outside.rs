@@ -71,6 +71,7 @@ impl Machine {
         }
         if self.local.streams_from_upstream(&self.view) {
             self.outside.clone_count = 0;
+            self.outside.source.streamed_at(self.local.sampled);
         }
         self.view.aim = aim;
         self.set_condition(ConditionKind::SourceFault, fault);

@@ -57,6 +57,10 @@ impl Finding {
             }
             Self::PolicyCannotHold(it) => shortfall(*it, service),
             Self::PolicyRisky(it) => say(format!("{}: {}", it.field, it.problem), &it.fix),
+            Self::FenceWaiverImplicit => say(
+                "a plain `regent approve` can promote a standby while the old primary still accepts writes",
+                "set `approvals.explicit_fence_waiver = true` in `[policy]`",
+            ),
             Self::FailoverUnchecked(why) => say(
                 format!("no failure was simulated: {why}"),
                 "run `regent doctor` again when that is resolved",

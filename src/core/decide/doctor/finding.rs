@@ -57,6 +57,8 @@ pub enum Finding {
     },
     PolicyCannotHold(Shortfall),
     PolicyRisky(spec::Problem),
+    /// A plain `regent approve` can waive the proof that the old primary has stopped.
+    FenceWaiverImplicit,
     FailoverUnchecked(Reason),
     ZonesUnchecked(Vec<InstanceName>),
     BaselineUnchecked(Vec<InstanceName>),
@@ -191,6 +193,7 @@ impl Finding {
             },
             Self::PolicyCannotHold(_) => ("policy_cannot_hold", Warning),
             Self::PolicyRisky(_) => ("policy_risky", Note),
+            Self::FenceWaiverImplicit => ("fence_waiver_implicit", Note),
             Self::FailoverUnchecked(_) => ("failover_unchecked", Unchecked),
             Self::ZonesUnchecked(_) => ("zones_unchecked", Unchecked),
             Self::BaselineUnchecked(_) => ("baseline_unchecked", Unchecked),

@@ -4,8 +4,9 @@ use super::Finding;
 use super::finding::Shortfall;
 use crate::decide::roles::View;
 use crate::decide::summary::{self, ServiceSummary};
-use crate::spec::{LossBound, ServiceSpec};
+use crate::spec::{Approvals, LossBound, ServiceSpec};
 use crate::state::role::judge::Case;
+use crate::state::version::EVIDENCE_LEVEL;
 
 pub(super) fn health(
     view: &View<'_>,
@@ -32,6 +33,10 @@ pub(super) fn policy(view: &View<'_>, spec: &ServiceSpec) -> Vec<Finding> {
         && Case::of(view.state, &spec.name, None).is_some_and(|it| it.earlier_limit_ms().is_none())
     {
         found.push(Finding::PolicyCannotHold(Shortfall::HoldLimit));
+    }
+    // The key cannot be declared below its feature level.
+    if view.state.level() >= EVIDENCE_LEVEL && spec.policy.approvals == Approvals::default() {
+        found.push(Finding::FenceWaiverImplicit);
     }
     let unplaced = spec.instances.iter().filter(|it| it.locality.zone.is_empty());
     let unplaced: Vec<_> = unplaced.map(|it| it.name.clone()).collect();

@@ -44,7 +44,10 @@ impl Look<'_> {
         let mut why = lacks.or_else(far).or(yes).ok_or(None)?;
         let asks = match case.policy.loss_bound.on_violation {
             OnViolation::Ask => true,
-            OnViolation::Accept => case.needs_approval(fence, candidate).is_some(),
+            // G2: without a holder, no later proof can come.
+            OnViolation::Accept => {
+                self.role.holder.is_none() || case.needs_approval(fence, candidate).is_some()
+            }
             OnViolation::Refuse => false,
         };
         if !asks && !lacks_only_yes {
@@ -195,13 +198,15 @@ impl Look<'_> {
             .map(|row| &**row)
     }
 
-    /// Whether a plain yes also stands in for the proof of the old primary's end. It does where no such
-    /// proof can be waited for, and the fence was decided without this question (docs/adr/0023).
+    /// Whether a plain approval also waives the proof that the old primary has stopped. It does only where no
+    /// such proof can be waited for, and the fence was opened before this request (docs/adr/0023). Any key in
+    /// `[policy.approvals]` prevents it; `explicit_fence_waiver` exists for that purpose alone.
     fn yes_skips_proof(&self) -> bool {
         let policy = &self.spec.policy;
         let is_unbidden =
             self.newest().is_some_and(|row| row.is_automatic() && row.kind.wanted().is_some());
         let is_strict = is_unbidden
+            || self.role.holder.is_none()
             || self.role.fence.as_ref().is_some_and(|fence| self.left_abroad(fence).is_some())
             || policy.placement.hold_limit_ms > 0
             || policy.holds_by_witnesses()
@@ -259,8 +264,10 @@ impl Look<'_> {
     /// Proofs that time brings are waited for first: a lapse, a receipt.
     fn ask_after(&self) -> Micros {
         let lapse = match self.spec.policy.mode {
-            Mode::Lease => Micros::from_ms(self.spec.policy.ttl_ms.saturating_mul(2)),
-            Mode::Quorum => Micros(0),
+            Mode::Lease if self.role.holder.is_some() => {
+                Micros::from_ms(self.spec.policy.ttl_ms.saturating_mul(2))
+            }
+            Mode::Lease | Mode::Quorum => Micros(0),
         };
         lapse.saturating_add(Micros::from_ms(2_000))
     }

@@ -36,9 +36,10 @@ impl Look<'_> {
             }
         }
         if !missing.is_empty() {
-            let text =
-                format!("no first primary yet: waiting for the agents of {}", missing.join(", "));
-            return Action::Wait(text);
+            return Action::Wait(self.awaits_agents(&missing));
+        }
+        if let Some(action) = self.fence_former() {
+            return action;
         }
         let electable = reported
             .iter()
@@ -73,6 +74,19 @@ impl Look<'_> {
         );
         let candidate = declared.name.clone();
         Action::Do(Command::Role(self.name.clone(), RoleCommand::GrantFirst { candidate }), text)
+    }
+
+    fn awaits_agents(&self, missing: &[&str]) -> String {
+        let text =
+            format!("no first primary yet: waiting for the agents of {}", missing.join(", "));
+        match &self.streaming_from_unreported()[..] {
+            [] => text,
+            standbys => format!(
+                "{text}. The former primary is still running and streaming to {}, so connect its \
+                 agent instead of removing it",
+                standbys.join(", ")
+            ),
+        }
     }
 }
 

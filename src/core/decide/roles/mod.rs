@@ -4,10 +4,11 @@
 //! Every command it proposes is judged again by `apply` from the log alone: what is decided here by
 //! facts is only *when* to try (S6 and S7 do not rest on it). What it keeps between looks is manners:
 //! not to propose the same thing at each tick, and how long something has lasted. The one exception is the
-//! time of a hold (K6, K8), which `apply` cannot judge: see `out.rs` and `witnesses.rs`.
+//! time of a hold (K6, K8), which `apply` cannot judge: see `out.rs`, `witnesses.rs` and `former.rs`.
 //!
 //! ```text
 //! no holder ── all reported ──> GrantFirst
+//!           └─ the former primary is not among them ──> FenceFormer ──> OutwaitFormer ──> as under any fence
 //!           └─ it follows an outside primary ── a takeover has begun ──> TakeOver
 //! holder, no fence ── verdict, candidates, policy ──> OpenFence(failover)
 //!                  └─ the same during a freeze, or if the policy asks ──> HoldBack, AskFirst
@@ -33,6 +34,7 @@ mod fence;
 mod fetch;
 mod first;
 mod flaps;
+mod former;
 mod frozen;
 mod futile;
 mod impaired;
@@ -159,6 +161,8 @@ struct Memory {
     drain: Option<(Revision, Reading)>,
     /// When this leader first saw the takeover from an outside primary.
     takeover: Option<(Revision, Reading)>,
+    /// The receipts of a fence without a holder.
+    detached: Option<former::Detached>,
     upkeep: upkeep::Memory,
     /// The faults of relays.
     relays: relays::Memory,
@@ -374,7 +378,7 @@ impl Look<'_> {
         if self.role.fence.is_some() {
             self.memory.stuck = None;
             self.memory.absent.clear();
-            return self.fence();
+            return self.await_former().unwrap_or_else(|| self.fence());
         }
         self.memory.fence = None;
         if let Some(over) = self.plan_is_over() {

@@ -147,12 +147,16 @@ impl<'a> Look<'a> {
             return Err(replay.unwrap_or(Obstacle::Passing(reason!(no_copy_of_source))));
         };
         let known = heard.iter().flat_map(|(_, seen, it)| [it.tip, it.end.or(seen.position)]);
+        // One agent that has observed the source without a gap is enough for all copies with the same end.
+        let stayed_down = copies().any(|(.., it)| {
+            it.stayed_down && it.end.is_some_and(|end| end.in_source() == holds.in_source())
+        });
         let end = SourceEnd {
             candidate: candidate.name.clone(),
             holds,
             standbys: copies().map(|(one, ..)| one.name.clone()).collect(),
             tip: known.flatten().max_by_key(|it| it.in_source()).unwrap_or(holds),
-            is_shut_down: source.is_shut_down,
+            is_shut_down: source.is_shut_down && stayed_down,
             behind_ms: source.behind_ms,
             silent: source.silent.clone(),
         };

@@ -16,6 +16,7 @@ mod doctor;
 mod drills;
 mod engines;
 mod fences;
+mod former;
 mod futile;
 mod goals;
 mod impaired;

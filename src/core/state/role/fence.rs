@@ -49,7 +49,7 @@ pub(in crate::state) fn open(
     };
     let outcome = reason!(fenced, fence, kind = kind.name(), holder);
     let (key, mut row) = prepared.unwrap_or_else(|| {
-        let row = new_operation(draft, kind.clone(), &holder, reason.clone());
+        let row = new_operation(draft, kind.clone(), Some(holder.clone()), reason.clone());
         ((name.clone(), fence), row)
     });
     enter(draft, &mut row, Phase::Fence);
@@ -78,14 +78,14 @@ pub(in crate::state) fn open(
 pub(super) fn new_operation(
     draft: &Draft<'_>,
     kind: FenceKind,
-    holder: &InstanceName,
+    from: Option<InstanceName>,
     reason: Reason,
 ) -> Operation {
     Operation {
         kind,
         by: draft.by.to_string(),
         reason,
-        from: Some(holder.clone()),
+        from,
         to: None,
         epoch: None,
         out: None,
@@ -326,10 +326,21 @@ pub(super) fn close(
     role.fence = None;
     role.quarantine_again(draft.revision);
     lead(&mut role, draft.revision);
+    if role.holder.is_none() {
+        await_first_grant(&mut role, draft.revision);
+    }
     save(draft, name, role);
     draft.set_operation(&key, Some(row));
     draft.note("role.closed", name.as_str(), reason, reason!(fence_aborted, fence));
     Ok(Reply::Done { revision: draft.revision })
+}
+
+/// A fence without a holder is aborted (G1), so the service waits for its first grant again.
+fn await_first_grant(role: &mut ServiceRole, revision: Revision) {
+    role.uncovered_sets.clear();
+    for instance in Vec::from_iter(role.instances.keys().cloned()) {
+        role.order(&instance, Order::Wait, revision);
+    }
 }
 
 /// The holder leads, the others follow it.

@@ -6,18 +6,19 @@
 
 use std::collections::BTreeSet;
 
-use super::judge::electable;
+use super::judge::{Case, electable};
 use super::row::{InstanceRow, ServiceRole};
-use super::{grant, load, owed, rule};
+use super::{grant, load, no_fence, owed, rule};
 use crate::id::{InstanceName, ServiceName};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::{CompleteProof, DataIdentity, OutProof, SyncSet};
 use crate::spec::{Mode, ServiceSpec};
+use crate::state::cutover;
 use crate::state::journal::Draft;
-use crate::state::service::{Life, Service};
-use crate::state::{annex, cutover};
+use crate::state::service::Service;
+use crate::state::version::EVIDENCE_LEVEL;
 
 pub(super) fn grant(
     draft: &mut Draft<'_>,
@@ -32,6 +33,7 @@ pub(super) fn grant(
         let (what, name) = ("primary".to_owned(), at_epoch(holder, &role));
         return Err(Rejection::AlreadyExists { what, name, revision: role.epoch.revision });
     }
+    no_fence(&role)?;
     electable(&service.spec, &role, &candidate).map_err(|why| rule(RoleRule::NotFree, why))?;
     // O2.
     if draft.rows().following(name).is_some() && !role.has_led(&candidate) {
@@ -79,9 +81,7 @@ pub(super) fn establish(
         role.set = Some(set);
     }
     grant::take_role(draft, name, role, candidate);
-    annex::end_following(draft, name);
-    let (life, changed) = (Life::Established, draft.revision);
-    draft.set_service(name, Some(Service { life, changed, ..service.clone() }));
+    grant::mark_established(draft, service);
 }
 
 fn at_epoch(holder: &InstanceName, role: &ServiceRole) -> String {
@@ -104,6 +104,11 @@ fn judge(
     candidate: &InstanceName,
 ) -> Result<DataIdentity, Reason> {
     missing(draft, spec, role)?;
+    let case = Case::in_rows(draft.rows(), &spec.name, spec, role, None);
+    if draft.level() >= EVIDENCE_LEVEL && case.lacks_former_primary() {
+        return Err(reason!(former_primary_unreported));
+    }
+    let highest = |name| case.epoch_in_data_of(name);
     let data = |name: &InstanceName| role.instances.get(name).and_then(|row| row.data);
     let Some(own) = data(candidate) else {
         return Err(reason!(no_data_directory, candidate));
@@ -117,7 +122,7 @@ fn judge(
         if other.out_of_recovery {
             return Err(reason!(other_was_primary, instance = name));
         }
-        if highest(&other) > highest(&own) {
+        if highest(name) > highest(candidate) {
             return Err(reason!(higher_epoch_seen, instance = name, candidate));
         }
         // What runs as a primary is ahead of its copies, whatever it reported and when.
@@ -130,7 +135,7 @@ fn judge(
             return Err(reason!(ahead_of_candidate, instance = name, candidate));
         }
     }
-    if highest(&own) >= draft.epoch() {
+    if highest(candidate) >= Some(draft.epoch()) {
         let why = reason!(of_later_incarnation);
         return Err(reason!(epoch_seen, candidate, why));
     }
@@ -140,8 +145,20 @@ fn judge(
     Ok(own)
 }
 
-fn highest(data: &DataIdentity) -> crate::id::Epoch {
-    data.position.map_or(data.epoch, |position| data.epoch.max(position.epoch))
+/// Checks that all instances report, and that their data belong to one database system.
+pub(super) fn are_comparable(
+    draft: &Draft<'_>,
+    spec: &ServiceSpec,
+    role: &ServiceRole,
+) -> Result<(), Reason> {
+    missing(draft, spec, role)?;
+    let mut systems =
+        role.instances.iter().filter_map(|(name, row)| Some((name, row.data?.system)));
+    let Some((candidate, ours)) = systems.next() else { return Ok(()) };
+    match systems.find(|(_, theirs)| *theirs != ours) {
+        Some((name, theirs)) => Err(reason!(other_system, candidate, ours, name, theirs)),
+        None => Ok(()),
+    }
 }
 
 /// Every declared instance must have an agent whose start was accepted and whose session is open.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::judge::{Case, Missing};
 use super::owed::{self, Owed};
 use super::row::{Operation, RoleLease, ServiceRole};
-use super::{fence, holder, load, operation_in, rule, save, start, this_fence};
+use super::{fence, holder, load, operation_in, out, rule, save, start, this_fence};
 use crate::authz::{Principal, Role};
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::limits::MAX_FAILOVERS_KEPT;
@@ -17,6 +17,7 @@ use crate::role::{CompleteProof, FenceKind, HolderInstant, Loss, OutProof, Phase
 use crate::spec::{Mode, ServiceSpec};
 use crate::state::annex;
 use crate::state::journal::Draft;
+use crate::state::service::{Life, Service};
 use crate::state::session;
 use crate::state::version::ANNEX_LEVEL;
 
@@ -40,7 +41,8 @@ pub(super) fn grant(
     let mut row = operation_in(draft, &key, Phase::Promote)?;
     let Judged { out, complete, out_by, open } = judge(draft, &service.spec, &role, &row, &bid)?;
     let Bid { candidate, loss, approval } = bid;
-    let is_abroad = row.from.as_ref().is_some_and(|from| !service.spec.is_near(from, &candidate));
+    let is_abroad =
+        role.holder.as_ref().is_some_and(|from| !service.spec.is_near(from, &candidate));
     let annex = draft.rows().annexes().get(name).cloned().unwrap_or_default();
     let is_chosen = approval.is_some()
         || failover && !row.is_automatic()
@@ -69,6 +71,9 @@ pub(super) fn grant(
     }
     renew_sets(draft, &service.spec, &mut role, &candidate, recruits);
     holder::followed(draft, name, role.epoch, out_by);
+    if role.holder.is_none() {
+        mark_established(draft, &service);
+    }
     take_role(draft, name, role, candidate);
     let miss = judge_goal(draft, &service.spec, key.1, &mut row);
     super::aftermath::open(draft, name, key.1, &row);
@@ -78,6 +83,14 @@ pub(super) fn grant(
         draft.note("operation.missed", &format!("{name}/{}", key.1), "", &miss);
     }
     Ok(Reply::Granted { epoch, revision: draft.revision })
+}
+
+/// The service has its first primary in this incarnation of the cluster.
+pub(super) fn mark_established(draft: &mut Draft<'_>, service: &Service) {
+    let name = &service.spec.name;
+    annex::end_following(draft, name);
+    let (life, changed) = (Life::Established, draft.revision);
+    draft.set_service(name, Some(Service { life, changed, ..service.clone() }));
 }
 
 /// The audit text of a grant that misses the goal. For a region, each instance there is the goal.
@@ -235,6 +248,7 @@ pub(super) fn take_role(
 ) {
     let revision = draft.revision;
     super::engines::granted(draft, name, &role, &candidate);
+    out::forget_former(draft, name);
     let former = role.lease.take().map(|lease| lease.session);
     role.epoch = draft.epoch();
     role.timeline = role.newest_timeline().saturating_add(1);

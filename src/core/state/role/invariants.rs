@@ -153,7 +153,13 @@ fn sets(name: &ServiceName, spec: &ServiceSpec, role: &ServiceRole) -> Result<()
 fn lease(tables: &Tables, name: &ServiceName, role: &ServiceRole) -> Result<(), Broken> {
     let at = || format!("role of {name}");
     let Some(holder) = &role.holder else {
-        let empty = role.lease.is_none() && role.fence.is_none() && role.uncovered_sets.is_empty();
+        // G1: the fence of a former primary has no holder.
+        let unused_epoch = tables.outs().get(name).and_then(|row| row.unused_epoch);
+        let has_rows = match role.fence {
+            Some(_) => unused_epoch != Some(role.epoch),
+            None => !role.uncovered_sets.is_empty(),
+        };
+        let empty = role.lease.is_none() && !has_rows;
         return must(empty, reason!(broken_rows_without_holder), at);
     };
     must(role.instances.contains_key(holder), reason!(broken_primary_never_started), at)?;

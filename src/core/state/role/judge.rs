@@ -184,7 +184,7 @@ impl<'a> Case<'a> {
     /// What proves the end of the old holder, without an approval.
     pub(crate) fn proven_out(&self) -> Result<OutProof, Reason> {
         let Some(fence) = &self.role.fence else { return Err(reason!(no_role_change)) };
-        let Some(holder) = &self.role.holder else { return Ok(OutProof::NoHolder) };
+        let Some(holder) = &self.role.holder else { return self.former_out() };
         match fence.receipts.get(holder) {
             Some(receipt) if receipt.proof == Proof::Resigned => return Ok(OutProof::Resigned),
             Some(receipt)
@@ -316,6 +316,10 @@ impl<'a> Case<'a> {
         }
         match unmet.filter(|_| !self.bound_counts()) {
             Some(why) => Err(missing(why)),
+            None if self.role.holder.is_none() => Err(Missing {
+                rule: RoleRule::LossBound,
+                why: reason!(former_primary_loss_unknown),
+            }),
             None => Err(Missing { rule: RoleRule::LossBound, why: self.why_above(loss) }),
         }
     }
@@ -451,6 +455,7 @@ impl<'a> Case<'a> {
     pub fn free(&self, candidate: &InstanceName) -> Result<(), Reason> {
         electable(self.spec, self.role, candidate)?;
         self.is_spared(candidate)?;
+        self.is_former_awaited()?;
         if leaves_out(Mutant::FreeReceipt) {
             return Ok(());
         }

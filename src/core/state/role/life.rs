@@ -6,8 +6,9 @@
 
 use std::collections::BTreeSet;
 
+use super::out::OutRow;
 use super::row::{Operation, ServiceRole};
-use super::{enter, holder, out, owed};
+use super::{enter, former, holder, out, owed};
 use crate::id::{InstanceName, ServiceName, SessionId};
 use crate::reason;
 use crate::reason::Reason;
@@ -59,8 +60,16 @@ fn said_armed(draft: &Draft<'_>, name: &ServiceName, role: &ServiceRole) -> bool
 /// A new life of the cluster (G): what is running where is not known any more. Epochs stay, because
 /// they may never go back, and so do pauses. Boot counters and pledges go: those of a backup say
 /// nothing about disks that went on. The first grant of the new life compares what all hold.
-pub(in crate::state) fn begin_anew(draft: &mut Draft<'_>) {
+/// `held_ms` is the ttl for which the new life grants nothing.
+pub(in crate::state) fn begin_anew(draft: &mut Draft<'_>, held_ms: u64) {
     let rows = draft.rows();
+    let remembered = |name: &ServiceName| {
+        let former = former::remember(rows, name, held_ms).map(Box::new);
+        let unused_epoch = rows.outs().get(name).and_then(|row| row.unused_epoch);
+        let row = OutRow { former, unused_epoch, ..OutRow::default() };
+        (row != OutRow::default()).then(|| (name.clone(), row))
+    };
+    let remembered: Vec<_> = rows.roles().keys().filter_map(remembered).collect();
     let open: Vec<_> = rows
         .operations()
         .iter()
@@ -85,6 +94,9 @@ pub(in crate::state) fn begin_anew(draft: &mut Draft<'_>) {
     for name in roles.iter().map(|(name, _)| name) {
         owed::settle(draft, name);
         out::forget(draft, name);
+    }
+    for (name, row) in remembered {
+        draft.set_out(&name, Some(row));
     }
     for (name, was) in roles {
         let row = ServiceRole {

@@ -14,6 +14,7 @@
 //!   pause; `replace` a host that is lost; `last_copy` the way back from quarantine.
 //! - [`question`] what people are asked, `vote` their answers; [`out`] the proofs by time and by a hook;
 //!   `witnesses` those by the promises of a renewal.
+//! - `former` the failover from a primary that a restored log has lost track of.
 //! - `outside` a service that follows an outside primary, and its takeover; [`source`] its row.
 //! - [`owed`] what a grant leaves open until its holder has covered its set.
 //! - [`holder`] what the holder's last renewal said, and the policies it has not taken up.
@@ -25,6 +26,7 @@ pub(super) mod cutover;
 pub(super) mod engines;
 pub(super) mod fence;
 mod first;
+mod former;
 mod frozen;
 mod grant;
 pub mod holder;
@@ -87,6 +89,10 @@ pub(super) fn run(
         }
         RoleCommand::TakeOver { step } => outside::run(draft, name, *step),
         RoleCommand::GrantFirst { candidate } => first::grant(draft, name, candidate),
+        RoleCommand::FenceFormer { reason } => former::open(draft, name, reason),
+        RoleCommand::OutwaitFormer { fence, standbys, waited_ms } => {
+            former::outwait(draft, name, fence, (standbys, waited_ms))
+        }
         RoleCommand::PlanSwitchover { to, seen, reason } => {
             plan::open(draft, name, FenceKind::Switchover { to }, seen, reason)
         }

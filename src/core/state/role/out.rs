@@ -3,11 +3,13 @@
 //!
 //! Each counts for one fence only. After a fence that was given up the primary can renew, and start again.
 
+use std::collections::BTreeSet;
+
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::judge::Case;
-use super::row::ServiceRole;
+use super::row::{FormerPrimary, ServiceRole};
 use super::{at, by_cluster, load, rule, save, this_fence};
 use crate::command::Lapsed;
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
@@ -39,6 +41,18 @@ pub struct OutRow {
     #[n(3)]
     #[serde(skip)]
     pub witnessed: Option<Revision>,
+    /// The primary from before a restore of the coordinators, until the next grant (G1).
+    #[n(4)]
+    #[serde(skip)]
+    pub former: Option<Box<FormerPrimary>>,
+    /// A fence without a holder, and the standbys after whose receipts the leader has waited (G2).
+    #[n(5)]
+    #[serde(skip)]
+    pub outwaited: Option<(Revision, BTreeSet<InstanceName>)>,
+    /// The epoch of the latest fence without a holder. No instance has led it.
+    #[n(6)]
+    #[serde(skip)]
+    pub unused_epoch: Option<Epoch>,
 }
 
 /// Runs of a fencer whose end the log has not seen. One of them may go on, on a copy of the host.
@@ -172,7 +186,7 @@ impl Case<'_> {
     }
 }
 
-fn change(draft: &mut Draft<'_>, name: &ServiceName, change: impl FnOnce(&mut OutRow)) {
+pub(super) fn change(draft: &mut Draft<'_>, name: &ServiceName, change: impl FnOnce(&mut OutRow)) {
     let mut row = draft.rows().outs().get(name).map(|row| OutRow::clone(row)).unwrap_or_default();
     change(&mut row);
     draft.set_out(name, Some(row));
@@ -181,6 +195,14 @@ fn change(draft: &mut Draft<'_>, name: &ServiceName, change: impl FnOnce(&mut Ou
 pub(super) fn forget(draft: &mut Draft<'_>, name: &ServiceName) {
     if draft.rows().outs().contains_key(name) {
         draft.set_out(name, None);
+    }
+}
+
+/// The service has a primary again, so the one from before a restore no longer matters.
+pub(super) fn forget_former(draft: &mut Draft<'_>, name: &ServiceName) {
+    let row = draft.rows().outs().get(name);
+    if row.is_some_and(|row| row.former.is_some() || row.unused_epoch.is_some()) {
+        forget(draft, name);
     }
 }
 

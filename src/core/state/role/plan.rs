@@ -126,7 +126,7 @@ pub(in crate::state) fn open(
     fence::check_kind(&service.spec, &role, &kind)?;
     let key = (name.clone(), draft.revision);
     let end_of_last = fence::end_of_last(draft, name, &role);
-    let mut row = fence::new_operation(draft, kind, &holder, reason.clone());
+    let mut row = fence::new_operation(draft, kind, Some(holder.clone()), reason.clone());
     enter(draft, &mut row, Phase::Prepare);
     role.operation = Some(draft.revision);
     save(draft, name, role);

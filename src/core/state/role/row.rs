@@ -416,6 +416,31 @@ impl ServiceRole {
     }
 }
 
+/// What a restored log knows about the primary from before the restore (protocol.md G1 to G3).
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct FormerPrimary {
+    /// The instance that held the role.
+    #[n(0)]
+    pub instance: InstanceName,
+    /// Its disk. An instance of the same name on another disk says nothing about that primary.
+    #[n(1)]
+    pub disk: u64,
+    /// The epoch of its grant.
+    #[n(2)]
+    pub epoch: Epoch,
+    /// It stops acknowledging writes within a ttl after all of these standbys have detached. `None` means
+    /// that it may run indefinitely.
+    #[n(3)]
+    pub depends_on: Option<BTreeSet<InstanceName>>,
+    /// Each commit that it acknowledged is on at least one of these standbys. `None` means that the loss is
+    /// unknown.
+    #[n(4)]
+    pub synchronous: Option<BTreeSet<InstanceName>>,
+    /// The longest ttl that it may have used.
+    #[n(5)]
+    pub wait_ms: u64,
+}
+
 /// Of an instance whose start was admitted against its quarantine (B3b).
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Doubt {

@@ -67,6 +67,16 @@ pub(crate) async fn line(
     answer.map_err(SqlError::Source)
 }
 
+fn is_closed(error: &io::Error) -> bool {
+    use ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
+}
+
+async fn refuses_connections(host: &Source, by: Instant) -> bool {
+    let connected = timeout_at(by, Stream::connect(host)).await;
+    matches!(connected, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
+}
+
 impl Postgres {
     /// See [`crate::Followers::ask_source`].
     pub async fn ask_source(&self, host: &Source, within: Duration) -> SourceHost {
@@ -98,7 +108,17 @@ impl Postgres {
         };
         let late = |_| Err(io::Error::other("it accepts a connection, and does not answer"));
         let answer = timeout_at(by, ask).await.unwrap_or_else(late);
-        answer.unwrap_or_else(|error| SourceHost::Unclear(error.to_string()))
+        match answer {
+            Ok(host) => host,
+            Err(error) if error.kind() == ErrorKind::ResourceBusy => {
+                SourceHost::NotReady(error.to_string())
+            }
+            // A server that exits resets the connections that it has not accepted yet.
+            Err(error) if is_closed(&error) && refuses_connections(host, by).await => {
+                SourceHost::Down
+            }
+            Err(error) => SourceHost::Unclear(error.to_string()),
+        }
     }
 
     /// See [`crate::Followers::lacks_wal`].

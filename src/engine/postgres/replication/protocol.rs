@@ -44,6 +44,8 @@ fn error(body: &[u8]) -> io::Error {
     let field = |letter| body.split(|byte| *byte == 0).find_map(|it| it.strip_prefix(&[letter]));
     let kind = match field(b'C') {
         Some(b"42710") => io::ErrorKind::AlreadyExists,
+        // cannot_connect_now: the server is starting or shutting down.
+        Some(b"57P03") => io::ErrorKind::ResourceBusy,
         Some(b"58P01") => io::ErrorKind::NotFound,
         _ => io::ErrorKind::Other,
     };

@@ -7,6 +7,7 @@ use super::bench::*;
 use crate::authz::{Principal, Role};
 use crate::command::{Command, Expect, RoleCommand, SpecCommand};
 use crate::role::{FenceKind, Loss};
+use crate::spec::Mode;
 use crate::spec::{OnViolation, Policy};
 use crate::state::role::question::Say;
 
@@ -31,6 +32,27 @@ pub fn two_of_three_people_decide_and_each_counts_once() {
     assert_eq!(bench.vote("cy", Say::YesUnproven), "");
     bench.run(500);
     assert!(bench.vote("cy", Say::Withdraw).contains("c was granted the role"));
+}
+
+#[test]
+fn with_an_explicit_fence_waiver_a_plain_approval_waits_for_the_proof() {
+    let mut bench = Bench::established(spec(Mode::Quorum));
+    bench.allow_loss();
+    bench.cut(&["a", "b"], true, 40_000);
+    let implicit = bench.asked().clone();
+    assert!(implicit.without_out, "without the key, a plain approval waives the fence");
+
+    let mut explicit = spec(Mode::Quorum);
+    explicit.policy.approvals.explicit_fence_waiver = Some(true);
+    bench.put(explicit);
+    assert_ne!(bench.vote_on(implicit.id, "bob", Say::Yes), "", "the open request is void");
+    bench.run(1_000);
+    assert_eq!(bench.vote("bob", Say::Yes), "");
+    bench.run(5_000);
+    assert_eq!(bench.holder(), "a");
+    assert_eq!(bench.vote("bob", Say::YesUnproven), "");
+    bench.run(1_000);
+    assert_eq!(bench.holder(), "c");
 }
 
 #[test]

@@ -102,6 +102,7 @@ pub struct Bench {
     /// The feature level that agents state from then on.
     pub level: Option<u32>,
     acked: u64,
+    may_lose: bool,
     forked_at: u64,
     highest: Epoch,
 }
@@ -136,6 +137,7 @@ impl Bench {
             run: Nonce(0),
             level: None,
             acked: 0,
+            may_lose: false,
             forked_at: 0,
             highest: Epoch::NONE,
         };
@@ -393,6 +395,16 @@ impl Bench {
         self.check();
     }
 
+    /// The log is replaced by one that may know only of lower epochs.
+    pub fn forget_epochs(&mut self) {
+        self.highest = Epoch::NONE;
+    }
+
+    /// The test expects that commits are lost.
+    pub fn allow_loss(&mut self) {
+        self.may_lose = true;
+    }
+
     fn check(&mut self) {
         let epoch = self.role().epoch;
         assert!(epoch >= self.highest, "S3: {epoch} after {}", self.highest);
@@ -405,7 +417,7 @@ impl Bench {
             .collect();
         assert!(open.len() <= 1, "S1: two are open under {epoch}");
         for (who, sim) in open {
-            assert!(sim.wal.end.0 >= self.acked, "S2: {who} lacks {}", self.acked);
+            assert!(self.may_lose || sim.wal.end.0 >= self.acked, "S2: {who} lacks {}", self.acked);
         }
     }
 

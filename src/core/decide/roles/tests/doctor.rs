@@ -23,8 +23,13 @@ use crate::state::windows::WindowKind;
 use crate::time::WallMs;
 
 const MANUAL: &str = include_str!("../../../../../docs/doctor.md");
-/// A service in one region that was never drilled has these.
-const USUAL: [&str; 3] = ["note drill_old", "note restore_untested", "note single_point_region"];
+/// A service in one region that was never drilled, and has the default policy, has these.
+const USUAL: [&str; 4] = [
+    "note drill_old",
+    "note fence_waiver_implicit",
+    "note restore_untested",
+    "note single_point_region",
+];
 
 type Plant = fn(&mut Observation);
 
@@ -168,6 +173,13 @@ fn a_sound_service_has_only_notes() {
     for mode in [Mode::Quorum, Mode::Lease] {
         assert_eq!(Clinic::with(mode, |_| {}).labels(), USUAL);
     }
+}
+
+#[test]
+fn the_explicit_fence_waiver_is_recommended_until_it_is_set() {
+    let it =
+        Clinic::with(Mode::Quorum, |it| it.policy.approvals.explicit_fence_waiver = Some(true));
+    assert!(!it.labels().contains(&"note fence_waiver_implicit".to_owned()));
 }
 
 #[test]

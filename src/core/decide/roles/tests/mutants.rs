@@ -1,10 +1,12 @@
 //! Each rule of approvals, holds, hooks, regions and moves is left out once, and its test must fail.
 
 use super::{
-    abroad, answers, asking, disasters, moves, outs, permits, regions, rounds, windows, witnesses,
+    abroad, answers, asking, disasters, former, moves, outs, permits, regions, rounds, windows,
+    witnesses,
 };
 use crate::agent::hold::tests::{Event, keeps_its_word};
 use crate::agent::machine::tests::promises;
+use crate::agent::outside::tests as outside_agent;
 use crate::decide::moves::tests as move_plans;
 use crate::decide::voters::tests as voters;
 use crate::mutant::{Mutant, with};
@@ -97,6 +99,21 @@ fn test_of_placement(mutant: Mutant) -> fn() {
         }
         Mutant::FailureStopsMove => {
             rounds::a_failure_lets_running_switchovers_end_and_begins_no_other
+        }
+        Mutant::SourceStayedDown => {
+            outside_agent::a_source_stayed_down_only_if_no_probe_failed_and_the_takeover_began_soon
+        }
+        Mutant::FormerPrimaryFenced => {
+            former::a_primary_that_still_streams_is_neither_replaced_nor_stopped
+        }
+        Mutant::WaitsAfterDetach => {
+            former::the_wait_starts_after_the_detach_and_quorum_mode_needs_no_approval
+        }
+        Mutant::EachStandbyDetached => {
+            former::a_removed_standby_may_keep_the_former_primary_running
+        }
+        Mutant::LoneHoldAsks => {
+            former::a_hold_without_witnesses_needs_a_waiver_also_if_the_policy_accepts_any_loss
         }
         other => panic!("{other:?} has no test"),
     }

@@ -64,6 +64,7 @@ impl Bench {
                 tip: end,
                 end,
                 is_shut_down: true,
+                stayed_down: true,
                 ..Default::default()
             };
             change(who, &mut source);
@@ -142,8 +143,8 @@ fn hosts_with_different_passwords_are_refused_before_their_standbys_are_locked_o
 
 #[test]
 fn without_a_proof_of_the_whole_wal_the_yes_must_have_seen_the_loss() {
-    let unproven: [fn(&mut SourceReport); 2] =
-        [|it| it.is_shut_down = false, |it| it.tip = end(5, 400)];
+    let unproven: [fn(&mut SourceReport); 3] =
+        [|it| it.is_shut_down = false, |it| it.stayed_down = false, |it| it.tip = end(5, 400)];
     for change in unproven {
         let mut bench = begun();
         bench.probes(&ALL, |_, it| (change(it), it.behind_ms = Some(2_500)).0);

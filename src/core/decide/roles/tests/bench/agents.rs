@@ -93,17 +93,21 @@ impl Bench {
 
     /// A new session of the same start, after a fence ended the old one.
     pub fn reopen(&mut self, who: &str) {
+        let row = &self.role().instances[&name(who)];
+        self.open_again(who, row.boot, row.data);
+    }
+
+    fn open_again(&mut self, who: &str, boot: u64, data: Option<DataIdentity>) {
         let by = Principal::new(Role::Agent, format!("s/{who}"));
         let sim = &self.agents[who];
         let nonce = Nonce(sim.notebook.disk);
-        let row = &self.role().instances[&name(who)];
         let mut start = AgentStart {
             session: SessionId(0),
             nonce,
-            boot: row.boot,
-            disk: row.disk,
+            boot,
+            disk: sim.notebook.disk,
             seen: sim.notebook.seen(),
-            data: row.data,
+            data,
             fencer: Armed::Armed,
             run: self.run,
         };
@@ -127,6 +131,25 @@ impl Bench {
         assert!(matches!(reply, Reply::StartAccepted { .. }), "{reply:?}");
         let sim = self.agents.get_mut(who).unwrap();
         (sim.session, sim.number) = (session, 0);
+    }
+
+    /// A new session of a running agent, which presents its data to a log that has no row for it.
+    pub fn present_data(&mut self, who: &str) {
+        let sim = &self.agents[who];
+        let data = DataIdentity {
+            system: 1,
+            generation: sim.notebook.disk,
+            epoch: sim.notebook.led.max(sim.wal.epoch),
+            position: Some(sim.wal),
+            out_of_recovery: sim.world.data == Data::Present(OnDisk::Primary),
+        };
+        self.open_again(who, sim.notebook.boot, Some(data));
+    }
+
+    /// The agent closes its session.
+    pub fn end_session(&mut self, who: &str) {
+        let (session, nonce) = (self.agents[who].session, Nonce(self.agents[who].notebook.disk));
+        self.say(who, Command::Session(SessionCommand::Close { session, nonce }));
     }
 
     pub(super) fn step(&mut self, who: &str) {

@@ -1,0 +1,102 @@
+//! The leader's part in replacing a former primary that does not report (protocol.md G1, G2).
+//!
+//! `apply` cannot measure time, so the wait after the detach is counted here. A new leader starts it again.
+
+use std::collections::BTreeSet;
+
+use super::{Action, Look};
+use crate::command::{Command, RoleCommand};
+use crate::id::{InstanceName, Revision};
+use crate::lease::{Rules, since_shorter};
+use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::state::version::EVIDENCE_LEVEL;
+use crate::time::Reading;
+
+/// The standbys that have detached under a fence, and when this leader first saw all their receipts.
+#[derive(Clone, Debug)]
+pub(super) struct Detached {
+    fence: Revision,
+    standbys: BTreeSet<InstanceName>,
+    since: Reading,
+}
+
+impl Look<'_> {
+    /// The instances that stream from a server that is none of the instances whose agents report.
+    pub(super) fn streaming_from_unreported(&self) -> Vec<&str> {
+        let streams = |name: &&InstanceName| {
+            let fact = self.view.facts.of(self.name, name).filter(|_| self.is_fresh(name));
+            fact.and_then(|it| it.observation.receiver.as_ref()).is_some_and(|receiver| {
+                receiver.streams && receiver.from.as_ref().is_none_or(|it| !self.is_reachable(it))
+            })
+        };
+        self.role.instances.keys().filter(streams).map(InstanceName::as_str).collect()
+    }
+
+    /// The step that replaces the first grant, or `None` if the former primary reports or never existed.
+    pub(super) fn fence_former(&self) -> Option<Action> {
+        self.case(None).filter(|case| case.lacks_former_primary())?;
+        let wait = |why: &str| Some(Action::Wait(format!("no first primary yet: {why}")));
+        if !self.has_facts || !self.role.instances.keys().all(|name| self.is_fresh(name)) {
+            return wait("waiting for a current report from every agent");
+        }
+        // A detach would stop a healthy primary, and lose the writes that it accepts until it has stopped.
+        let streaming = self.streaming_from_unreported();
+        if !streaming.is_empty() {
+            return wait(&format!(
+                "the former primary is not declared, but it is still running and streaming to {}. \
+                 Declare it again and connect its agent, or stop its PostgreSQL",
+                streaming.join(", ")
+            ));
+        }
+        if self.view.state.level() < EVIDENCE_LEVEL {
+            return wait(&format!(
+                "the former primary does not report, and replacing it safely needs feature level \
+                 {EVIDENCE_LEVEL}. Upgrade all coordinators"
+            ));
+        }
+        let reason = reason!(former_primary_unreported);
+        let text = format!("{reason}; detaching the standbys");
+        Some(self.propose(RoleCommand::FenceFormer { reason }, text))
+    }
+
+    /// The next step under a fence without a holder, or `None` once it is an ordinary failover.
+    pub(super) fn await_former(&mut self) -> Option<Action> {
+        let open = self.role.fence.as_ref().filter(|_| self.role.holder.is_none())?;
+        let (fence, now) = (open.fence, self.view.now);
+        let standbys: BTreeSet<_> = open.receipts.keys().cloned().collect();
+        let known = self.memory.detached.take();
+        let known = known.filter(|it| it.fence == fence && it.standbys == standbys);
+        let since = known.map_or(now, |it| it.since);
+        self.memory.detached = Some(Detached { fence, standbys: standbys.clone(), since });
+
+        let case = self.case(None)?;
+        if let Some(instance) = case.returned_primary() {
+            let reason = reason!(former_primary_returned, instance);
+            let text = format!("{reason}; aborting the failover");
+            return Some(self.propose(RoleCommand::CloseFence { fence, reason }, text));
+        }
+        if case.outwaited().is_some_and(|awaited| awaited.is_superset(&standbys)) {
+            return None;
+        }
+        if standbys.is_empty() {
+            return Some(Action::Wait("waiting for the standbys to detach".to_owned()));
+        }
+        let waited_ms = case.former_wait_ms();
+        let has_waited = since_shorter(now, since) >= Rules::LAW.long(waited_ms)
+            || leaves_out(Mutant::WaitsAfterDetach);
+        // A coordinator whose clock disagrees with the others has no facts, and abstains (C9).
+        if !has_waited || !self.has_facts || self.view.state.grants_held_ms() > 0 {
+            return Some(Action::Wait(format!(
+                "the standbys have detached; waiting {waited_ms} ms, because the former primary may \
+                 still accept writes"
+            )));
+        }
+        let text = format!("the standbys have been detached for {waited_ms} ms; recording that");
+        Some(self.propose(RoleCommand::OutwaitFormer { fence, standbys, waited_ms }, text))
+    }
+
+    fn propose(&self, command: RoleCommand, text: String) -> Action {
+        Action::Do(Command::Role(self.name.clone(), command), text)
+    }
+}

@@ -1,0 +1,225 @@
+//! A restore of the coordinators, after which the former primary does not report (protocol.md G1 to G3).
+
+use regent_formats::Format;
+
+use super::abroad::refusal;
+use super::bench::*;
+use crate::authz::Principal;
+use crate::command::{ClusterCommand, Command, Entry, Expect, RoleCommand, ServiceCommand};
+use crate::id::{Incarnation, Nonce, Revision};
+use crate::role::observe::Receiver;
+use crate::role::{CompleteProof, HoldPromise, Loss, OutProof, Phase};
+use crate::spec::{CoordinatorLoss, Mode, OnViolation, ServiceSpec};
+use crate::state::State;
+use crate::state::role::question::Say;
+use crate::state::version::EVIDENCE_LEVEL;
+use crate::time::WallMs;
+
+/// Longer than the wait after the detach, and than the delay before an approval request.
+const LONG_MS: u64 = 10_000;
+
+impl Bench {
+    /// Replaces the log by `backup` in a new incarnation. Only the agents in `reporting` reach it.
+    fn restore(&mut self, backup: State, reporting: &[&str]) {
+        let counter = self.state.incarnation().counter + 1;
+        (self.state, self.roles) = (backup, Default::default());
+        self.forget_epochs();
+        let (incarnation, reason) = (Incarnation { counter, id: 8 }, "restore".into());
+        let restore = ClusterCommand::BeginIncarnation { incarnation, reason, hold_ms: Some(0) };
+        self.apply(Command::Cluster(restore));
+        self.reconnect(reporting);
+    }
+
+    fn reconnect(&mut self, reporting: &[&str]) {
+        self.cut(&["a", "b", "c"], true, 0);
+        self.cut(reporting, false, 0);
+        reporting.iter().for_each(|who| self.present_data(who));
+    }
+
+    fn declare_only(&mut self, kept: &[&str]) {
+        let mut spec = self.state.services()[&service()].spec.clone();
+        spec.instances.retain(|one| kept.contains(&one.name.as_str()));
+        self.put(spec);
+        assert_eq!(self.state.services()[&service()].spec.instances.len(), kept.len());
+    }
+
+    /// Restores the coordinators, and removes the instances that do not report.
+    fn restored_with_only(mut self, kept: &[&str]) -> Self {
+        self.restore(self.state.clone(), kept);
+        self.declare_only(kept);
+        self
+    }
+}
+
+/// A lease-mode primary that holds with these witnesses.
+fn holding(witnesses: &[&str], change: impl FnOnce(&mut ServiceSpec)) -> Bench {
+    let mut spec = spec(Mode::Lease);
+    spec.policy.on_coordinator_loss = CoordinatorLoss::Hold;
+    change(&mut spec);
+    let mut bench = Bench::established(spec);
+    let witnesses = witnesses.iter().map(|it| name(it)).collect();
+    bench.promises.hold = Some(HoldPromise { witnesses, run: Nonce(1) });
+    bench.run(500);
+    bench.promises.hold = None;
+    bench.allow_loss();
+    bench
+}
+
+fn accepts_any_loss(spec: &mut ServiceSpec) {
+    spec.policy.loss_bound.on_violation = OnViolation::Accept;
+}
+
+/// Checks that only an approval which waives the fence promotes a standby.
+fn needs_a_waiver(mut bench: Bench, because: &str) {
+    bench.run(LONG_MS);
+    assert_eq!(bench.holder(), "");
+    let question = bench.asked().question.to_string();
+    assert!(question.contains(because), "{question}");
+    assert_eq!(bench.vote("bob", Say::Yes), "");
+    bench.run(1_000);
+    assert_eq!(bench.holder(), "");
+    assert_eq!(bench.vote("bob", Say::YesUnproven), "");
+    bench.run(1_000);
+    assert_eq!(bench.operation().out, Some(OutProof::Approved));
+}
+
+#[test]
+pub fn a_primary_that_still_streams_is_neither_replaced_nor_stopped() {
+    let mut bench = holding(&["b", "c"], accepts_any_loss).restored_with_only(&["b", "c"]);
+    let receiver = Receiver { from: None, streams: true, silent_ms: 0 };
+    bench.says("c", |seen| seen.receiver = Some(receiver));
+    bench.decide_for(&["b", "c"], LONG_MS);
+    assert_eq!(bench.proposals(), [""; 0]);
+    assert!(bench.lines.last().unwrap().contains("still running and streaming to"));
+    let first = Command::Role(service(), RoleCommand::GrantFirst { candidate: name("b") });
+    assert!(refusal(bench.apply_as(&Principal::cluster(), first)).contains("former primary"));
+}
+
+#[test]
+pub fn the_wait_starts_after_the_detach_and_quorum_mode_needs_no_approval() {
+    let mut bench = Bench::established(spec(Mode::Quorum));
+    bench.restore(bench.state.clone(), &["b", "c"]);
+    bench.run(LONG_MS);
+    bench.declare_only(&["b", "c"]);
+    bench.run(3_000);
+    assert_eq!((bench.holder(), bench.streaming()), ("", vec![]));
+    assert_eq!(bench.role().fence.as_ref().unwrap().receipts.len(), 2);
+    bench.quiesce();
+    assert_eq!((bench.open(), bench.streaming()), (vec!["b"], vec!["c"]));
+    let row = bench.operation();
+    assert_eq!(
+        (row.out, row.complete, row.loss, &row.approval),
+        (Some(OutProof::QuorumRevoked), Some(CompleteProof::Recruits), Loss::NOTHING, &None)
+    );
+}
+
+#[test]
+fn in_lease_mode_the_loss_is_unknown_and_needs_an_approval() {
+    let mut bench = holding(&["b"], |_| {}).restored_with_only(&["b", "c"]);
+    bench.run(LONG_MS);
+    assert_eq!((bench.holder(), bench.asked().loss), ("", Loss::default()));
+    assert_eq!(bench.vote("bob", Say::Yes), "");
+    bench.quiesce();
+    assert_eq!((bench.open(), bench.operation().out), (vec!["b"], Some(OutProof::Lapsed)));
+    assert_eq!(bench.state.aftermath(&service())[0].loss, Some(Loss::default()));
+}
+
+#[test]
+pub fn a_hold_without_witnesses_needs_a_waiver_also_if_the_policy_accepts_any_loss() {
+    let mut bench = holding(&[], accepts_any_loss).restored_with_only(&["b", "c"]);
+    bench.run(LONG_MS);
+    assert_eq!(bench.holder(), "");
+    needs_a_waiver(bench, "needs no standby");
+}
+
+#[test]
+pub fn a_removed_standby_may_keep_the_former_primary_running() {
+    let bench = holding(&["b", "c"], |_| {}).restored_with_only(&["b"]);
+    needs_a_waiver(bench, "c did not detach");
+}
+
+#[test]
+fn a_paused_lease_mode_primary_has_no_deadline_and_needs_a_waiver() {
+    let pause =
+        |paused| Command::Role(service(), RoleCommand::SetPause { paused, reason: "so".into() });
+    let mut bench = holding(&["b"], |_| {});
+    bench.apply(pause(true));
+    let mut bench = bench.restored_with_only(&["b", "c"]);
+    bench.apply(pause(false));
+    needs_a_waiver(bench, "has no deadline");
+}
+
+#[test]
+fn a_backup_from_before_a_switchover_proves_nothing_about_the_later_primary() {
+    let mut bench = Bench::established(spec(Mode::Quorum));
+    let backup = bench.state.clone();
+    bench.switchover(Some("c"));
+    bench.quiesce();
+    bench.restore(backup, &["a", "b"]);
+    bench.declare_only(&["a", "b"]);
+    needs_a_waiver(bench, "no record of it");
+}
+
+#[test]
+fn a_service_that_is_deleted_and_declared_again_knows_nothing_about_its_former_primary() {
+    let mut bench = holding(&["b"], |_| {});
+    let mut spec = bench.state.services()[&service()].spec.clone();
+    bench.end_session("a");
+    bench.apply(Command::Service(service(), ServiceCommand::Delete { expect: Expect::Any }));
+    spec.instances.remove(0);
+    bench.put(spec);
+    bench.forget_epochs();
+    bench.reconnect(&["b", "c"]);
+    bench.run(LONG_MS);
+    needs_a_waiver(bench, "no record of it");
+}
+
+#[test]
+fn a_former_primary_that_returns_under_the_fence_keeps_the_role_even_after_an_approval() {
+    let bench = holding(&["b"], |_| {});
+    let whole = bench.state.services()[&service()].spec.clone();
+    let mut bench = bench.restored_with_only(&["b", "c"]);
+    bench.run(LONG_MS);
+    assert_eq!(bench.vote("bob", Say::Yes), "");
+    bench.put(whole);
+    bench.cut(&["a"], false, 0);
+    bench.present_data("a");
+    bench.quiesce();
+    assert_eq!((bench.open(), bench.streaming()), (vec!["a"], vec!["b", "c"]));
+    assert_eq!(bench.operation().phase, Phase::GivenUp);
+}
+
+#[test]
+fn a_former_primary_that_has_stopped_and_reports_needs_no_failover() {
+    let mut bench = Bench::established(spec(Mode::Quorum));
+    bench.cut(&["b", "c"], true, 0);
+    bench.switchover(Some("b"));
+    bench.run(1_000);
+    bench.restore(bench.state.clone(), &["a", "b", "c"]);
+    bench.proposals();
+    bench.decide();
+    assert_eq!(bench.proposals(), ["GrantFirst"]);
+}
+
+#[test]
+fn formats_of_a_fence_without_a_holder_are_read_and_written_as_each_release_did() {
+    let mut bench = holding(&["b"], |_| {}).restored_with_only(&["b", "c"]);
+    bench.run(LONG_MS);
+    let home = env!("CARGO_MANIFEST_DIR");
+    let decode = |bytes: &[u8]| State::decode_snapshot(bytes).map_err(|why| why.to_string());
+    Format::new(home, "snapshot-11-former", &State::encode_snapshot, &decode)
+        .without(&["index", "by_owner", "mixer"])
+        .check_cases(vec![("asked", bench.state)]);
+    let encode = |command: &Command| {
+        Entry::at_level(EVIDENCE_LEVEL, WallMs(1), Principal::cluster(), None, command).encode()
+    };
+    let decode = |bytes: &[u8]| {
+        Entry::decode(bytes).and_then(|entry| entry.command()).map_err(|why| why.to_string())
+    };
+    let (fence, standbys) = (Revision(9), [name("b")].into());
+    let outwait = RoleCommand::OutwaitFormer { fence, standbys, waited_ms: 15_000 };
+    Format::new(home, "former-command", &encode, &decode).check_cases(vec![
+        ("fence", Command::Role(service(), RoleCommand::FenceFormer { reason: "why".into() })),
+        ("outwait", Command::Role(service(), outwait)),
+    ]);
+}

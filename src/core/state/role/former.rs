@@ -1,0 +1,258 @@
+//! The promotion of a standby when the log has no holder, but the data once had a primary (protocol.md G1
+//! to G3). This happens after a restore of the coordinators, or after a service is deleted and declared
+//! again.
+//!
+//! That former primary may still accept writes, because a hold (K) outlasts any wait. So unless it reports,
+//! the first grant gives way to an ordinary failover, whose fence has no holder:
+//!
+//! ```text
+//! open the fence ──> the standbys detach ──> the leader waits ──> OUT and COMPLETE, or an approval
+//! ```
+//! The detach ends a hold that depends on standbys, and the wait outlasts its last certificate.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::judge::Case;
+use super::row::{Fence, FormerPrimary, Operation, ServiceRole};
+use super::{by_cluster, enter, fence, first, load, no_fence, out, rule, save, this_fence};
+use crate::id::{Epoch, InstanceName, Revision, ServiceName};
+use crate::limits::{LEAST_HOLD_MS, MAX_TEXT_BYTES};
+use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
+use crate::reply::{Rejection, Reply, RoleRule};
+use crate::role::{Armed, FenceKind, Order, OutProof, Phase, SyncSet};
+use crate::spec::{Engine, Mode, TooFewSync};
+use crate::state::describe::check_reason;
+use crate::state::journal::Draft;
+use crate::state::tables::Tables;
+use crate::state::version::EVIDENCE_LEVEL;
+
+/// The verdict of such a failover, as operations and metrics show it.
+const VERDICT: &str = "PrimaryUnreported";
+
+/// What the next incarnation of the cluster must remember about the primary of a service.
+pub(super) fn remember(rows: &Tables, name: &ServiceName, held_ms: u64) -> Option<FormerPrimary> {
+    let (spec, role) = (&rows.services().get(name)?.spec, rows.roles().get(name)?);
+    let case = Case::in_rows(rows, name, spec, role, None);
+    if case.level < EVIDENCE_LEVEL || spec.engine != Engine::Postgres {
+        return None;
+    }
+    // A second restore can follow before any instance has become primary.
+    let Some(holder) = &role.holder else { return case.former().cloned() };
+    let never_sync = rows.upkeep().get(name).map(|row| row.settings.never_sync());
+    let peers = spec.peers(holder).map(|one| &one.name);
+    let peers = peers.filter(|name| never_sync.as_ref().is_none_or(|all| !all.contains(name)));
+    let members = role.uncovered_sets.iter().flat_map(|set| &set.members);
+    let synchronous: BTreeSet<_> = peers.chain(members).cloned().collect();
+    let is_protected = spec.policy.mode == Mode::Quorum
+        && spec.policy.on_too_few_sync == TooFewSync::Block
+        && !synchronous.is_empty()
+        && !role.uncovered_sets.iter().any(SyncSet::is_degraded);
+    let needs = match is_protected {
+        true => Some(synchronous.clone()),
+        false => case.standbys_that_end_it(holder, &synchronous),
+    };
+    let last_ttl_ms = case.last().map(|last| last.ttl_ms);
+    Some(FormerPrimary {
+        instance: holder.clone(),
+        disk: role.instances.get(holder)?.disk,
+        epoch: role.epoch,
+        depends_on: needs.filter(|_| case.owed.is_none_or(|owed| owed.unproven.is_empty())),
+        synchronous: is_protected.then_some(synchronous).filter(|_| case.owed.is_none()),
+        wait_ms: last_ttl_ms.into_iter().fold(held_ms, u64::max),
+    })
+}
+
+impl<'a> Case<'a> {
+    fn former(&self) -> Option<&'a FormerPrimary> {
+        self.outs?.former.as_deref()
+    }
+
+    /// For a primary whose commits may wait for no standby: the standbys whose detach stops it within a ttl.
+    /// `None` means that it may run indefinitely.
+    fn standbys_that_end_it(
+        &self,
+        holder: &InstanceName,
+        synchronous: &BTreeSet<InstanceName>,
+    ) -> Option<BTreeSet<InstanceName>> {
+        let last = self.last().filter(|last| last.epoch == self.role.epoch)?;
+        let is_paused = self.role.paused.is_some() || last.report.pause.is_some();
+        if last.report.armed != Armed::Armed || is_paused {
+            return None;
+        }
+        if !self.spec.policy.holds_by_witnesses() && self.hold().is_none() {
+            let is_quorum = self.spec.policy.mode == Mode::Quorum;
+            return Some(synchronous.iter().filter(|_| is_quorum).cloned().collect());
+        }
+        // The agent chooses its witnesses among the promotable standbys, and changes them at any time.
+        let promotable: BTreeSet<_> = self.spec.heirs(holder).cloned().collect();
+        let is_alone =
+            promotable.is_empty() || self.hold().is_some_and(|hold| hold.witnesses.is_empty());
+        let witnesses = promotable.into_iter().chain(self.hold_witnesses().cloned());
+        (!is_alone || leaves_out(Mutant::LoneHoldAsks)).then(|| witnesses.collect())
+    }
+
+    /// The highest epoch in the data of any instance.
+    fn epoch_in_data(&self) -> Option<Epoch> {
+        self.role.instances.keys().filter_map(|name| self.epoch_in_data_of(name)).max()
+    }
+
+    /// The highest epoch in the data of this instance, or `None` if it has no data.
+    pub(super) fn epoch_in_data_of(&self, name: &InstanceName) -> Option<Epoch> {
+        let data = self.role.instances.get(name)?.data?;
+        // A stopped server is assumed to carry the epoch of its directive. No WAL has the epoch of a fence
+        // without a holder, so that assumption would hide the real primary.
+        let unused = self.outs.and_then(|row| row.unused_epoch);
+        let in_wal = data.position.map(|it| it.epoch).filter(|epoch| Some(*epoch) != unused);
+        Some(in_wal.into_iter().fold(data.epoch, Epoch::max))
+    }
+
+    /// The primary of the restored log, unless the data show that another one has followed it.
+    pub fn last_known_primary(&self) -> Option<&'a FormerPrimary> {
+        self.former().filter(|former| self.epoch_in_data() <= Some(former.epoch))
+    }
+
+    /// An instance whose data are those of the latest known primary.
+    pub fn returned_primary(&self) -> Option<&'a InstanceName> {
+        let latest = self.epoch_in_data().max(self.former().map(|former| former.epoch));
+        self.role.instances.iter().find_map(|(name, row)| {
+            (row.data?.out_of_recovery && self.epoch_in_data_of(name) == latest).then_some(name)
+        })
+    }
+
+    /// G1: whether these data have had a primary that is not among the instances that report.
+    pub fn lacks_former_primary(&self) -> bool {
+        let reports = |former: &FormerPrimary| {
+            let row = self.role.instances.get(&former.instance);
+            row.is_some_and(|row| row.disk == former.disk && row.data.is_some())
+        };
+        self.spec.engine == Engine::Postgres
+            && self.epoch_in_data() > Some(Epoch::NONE)
+            && self.returned_primary().is_none()
+            && !self.last_known_primary().is_some_and(reports)
+            && !leaves_out(Mutant::FormerPrimaryFenced)
+    }
+
+    /// How long the leader must wait after the last standby has detached.
+    pub fn former_wait_ms(&self) -> u64 {
+        let known = self.former().map(|former| former.wait_ms);
+        known.unwrap_or(LEAST_HOLD_MS).max(self.spec.policy.ttl_ms)
+    }
+
+    /// The standbys that had detached under the open fence before the leader's wait began.
+    pub fn outwaited(&self) -> Option<&'a BTreeSet<InstanceName>> {
+        let (fence, standbys) = self.outs?.outwaited.as_ref()?;
+        (*fence == self.role.fence.as_ref()?.fence).then_some(standbys)
+    }
+
+    /// G2: a fence without a holder grants nothing before its wait, not even by an approval. Nor does it
+    /// replace a primary that has returned.
+    pub(super) fn is_former_awaited(&self) -> Result<(), Reason> {
+        match (&self.role.holder, self.returned_primary()) {
+            (Some(_), _) => Ok(()),
+            (None, Some(instance)) => Err(reason!(former_primary_returned, instance)),
+            (None, None) => self.outwaited().map(drop).ok_or(reason!(former_primary_not_awaited)),
+        }
+    }
+
+    /// G2: OUT for a fence without a holder.
+    pub(super) fn former_out(&self) -> Result<OutProof, Reason> {
+        let former = self.last_known_primary().ok_or(reason!(former_primary_unknown))?;
+        let instance = &former.instance;
+        let needed = former.depends_on.as_ref().ok_or(reason!(former_primary_alone, instance))?;
+        let detached = self.outwaited().ok_or(reason!(former_primary_not_awaited))?;
+        let standbys: Vec<_> = needed.difference(detached).collect();
+        if !standbys.is_empty() && !leaves_out(Mutant::EachStandbyDetached) {
+            return Err(reason!(former_primary_has_standbys, instance, standbys));
+        }
+        Ok(if former.synchronous.is_some() { OutProof::QuorumRevoked } else { OutProof::Lapsed })
+    }
+
+    /// G3: the set whose receipts prove COMPLETE. Any one of its members may have acknowledged the last
+    /// commit.
+    fn former_set(&self, revision: Revision) -> Option<SyncSet> {
+        let former = self.last_known_primary()?;
+        let members = former.synchronous.clone()?;
+        let are_declared = members.iter().all(|name| self.spec.instance(name).is_some());
+        are_declared.then_some(SyncSet { epoch: former.epoch, revision, members, k: 1 })
+    }
+}
+
+/// Opens the fence, and orders every instance to detach.
+pub(super) fn open(
+    draft: &mut Draft<'_>,
+    name: &ServiceName,
+    reason: Reason,
+) -> Result<Reply, Rejection> {
+    by_cluster(draft)?;
+    check_reason("reason", &reason, MAX_TEXT_BYTES)?;
+    let (service, mut role) = load(draft, name)?;
+    no_fence(&role)?;
+    fence::not_paused(draft, &role)?;
+    let case = Case::in_rows(draft.rows(), name, &service.spec, &role, None);
+    if role.holder.is_some() || !case.lacks_former_primary() {
+        return Err(rule(RoleRule::WrongPhase, reason!(former_primary_reports)));
+    }
+    first::are_comparable(draft, &service.spec, &role)
+        .map_err(|why| rule(RoleRule::NotAdopted, why))?;
+    let (fence, epoch) = (draft.revision, draft.epoch());
+    if case.epoch_in_data() >= Some(epoch) {
+        return Err(rule(RoleRule::NotAdopted, reason!(of_later_incarnation)));
+    }
+    let kind = FenceKind::Failover { verdict: VERDICT.to_owned(), to: None };
+    let from = case.last_known_primary().map(|former| former.instance.clone());
+    let mut row: Operation = fence::new_operation(draft, kind.clone(), from, reason.clone());
+    enter(draft, &mut row, Phase::Fence);
+    role.uncovered_sets = Vec::from_iter(case.former_set(fence));
+    detach_all(&mut role, epoch, kind);
+    save(draft, name, role);
+    out::change(draft, name, |row| row.unused_epoch = Some(epoch));
+    draft.set_operation(&(name.clone(), fence), Some(row));
+    fence::forget_oldest(draft, name);
+    draft.note("role.fenced", name.as_str(), &reason, reason!(standbys_detach, fence));
+    Ok(Reply::Done { revision: fence })
+}
+
+fn detach_all(role: &mut ServiceRole, epoch: Epoch, kind: FenceKind) {
+    let fence = epoch.revision;
+    // An agent refuses a directive below the highest that it has obeyed (B2), and a restored log may be
+    // behind that. So the orders get an epoch of this incarnation, although no instance will lead it.
+    (role.epoch, role.timeline) = (epoch, role.newest_timeline().saturating_add(1));
+    role.operation = Some(fence);
+    role.fence = Some(Fence {
+        fence,
+        operation: fence,
+        kind,
+        uncut: false,
+        taken_over: None,
+        receipts: BTreeMap::new(),
+        admits: None,
+    });
+    for instance in Vec::from_iter(role.instances.keys().cloned()) {
+        role.order(&instance, Order::Detach { fence }, fence);
+    }
+}
+
+/// The leader has waited for `waited_ms` since it saw the receipts of these standbys.
+pub(super) fn outwait(
+    draft: &mut Draft<'_>,
+    name: &ServiceName,
+    fence: Revision,
+    (standbys, waited_ms): (BTreeSet<InstanceName>, u64),
+) -> Result<Reply, Rejection> {
+    by_cluster(draft)?;
+    let (service, role) = load(draft, name)?;
+    let receipts = &this_fence(&role, fence)?.receipts;
+    let limit_ms = Case::in_rows(draft.rows(), name, &service.spec, &role, None).former_wait_ms();
+    let is_over = waited_ms >= limit_ms && draft.rows().cluster().grants_held_ms == 0;
+    let are_detached = standbys.iter().all(|standby| receipts.contains_key(standby));
+    if role.holder.is_some() || !is_over || !are_detached {
+        return Err(rule(RoleRule::NotOut, reason!(leader_has_not_waited, limit_ms)));
+    }
+    let outcome = reason!(former_primary_outwaited, standbys = Vec::from_iter(&standbys), limit_ms);
+    out::change(draft, name, |row| row.outwaited = Some((fence, standbys)));
+    save(draft, name, role);
+    draft.note("role.hold_lapsed", name.as_str(), reason!(fence, fence), outcome);
+    Ok(Reply::Done { revision: draft.revision })
+}
