@@ -1,6 +1,7 @@
 //! Declared roles, databases and extensions (docs/adr/0046). `plan` compares, and this file asks the server.
 //!
-//! A catalog that is in force causes no write: a write would abort a logical upgrade.
+//! A catalog that is in force causes no write: a write would abort a logical upgrade. Only a comparison
+//! proves that a catalog is in force, because a statement can succeed without the intended effect.
 
 mod plan;
 
@@ -9,7 +10,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 pub use self::plan::Catalog;
-use self::plan::{Database, Found, FoundRole};
+use self::plan::{Change, Database, Found, FoundRole, Membership};
 use super::connection::link::{self, Link, get};
 use super::instance::Postgres;
 use super::task;
@@ -25,15 +26,20 @@ const SESSION: &str = "SET log_statement = 'none'; SET log_min_duration_statemen
   SET log_min_error_statement = 'panic'; SET pg_stat_statements.track_utility = off;
   SET pgaudit.log = 'none'; SET statement_timeout = '10min'; SET lock_timeout = '2s'";
 const ROLES: &str = "SELECT rolname::text AS name, rolpassword, rolconnlimit, oid = 10 AS is_first,
-    ARRAY[rolcanlogin, rolsuper, rolcreatedb, rolcreaterole, rolreplication, rolbypassrls] AS flags,
-    ARRAY(SELECT DISTINCT pg_get_userbyid(roleid)::text FROM pg_auth_members WHERE member = r.oid) AS groups
-  FROM pg_authid r";
+    ARRAY[rolcanlogin, rolsuper, rolcreatedb, rolcreaterole, rolreplication, rolbypassrls] AS flags
+  FROM pg_authid";
+/// Before version 16 a membership has one row, whose grantor may be a role that was dropped.
+const MEMBERSHIPS: &str = "SELECT pg_get_userbyid(member)::text AS member,
+    pg_get_userbyid(roleid)::text AS role,
+    CASE WHEN current_setting('server_version_num')::int >= 160000
+      THEN pg_get_userbyid(grantor)::text END AS grantor
+  FROM pg_auth_members ORDER BY 1, 2, 3";
 const DATABASES: &str =
     "SELECT datname::text AS name, pg_get_userbyid(datdba)::text AS value FROM pg_database";
 const EXTENSIONS: &str = "SELECT extname::text AS name, extversion AS value FROM pg_extension";
 
 impl Postgres {
-    /// Puts the catalog in force, and returns a sentence for each part that the server refuses.
+    /// Puts the catalog in force, and returns a sentence for each part that differs afterwards.
     /// `None`: this is no open primary.
     ///
     /// # Errors
@@ -60,20 +66,14 @@ impl Postgres {
             Ok::<_, ChangeError>(link)
         };
         let link = session("postgres").await?;
-        let (roles, databases) = (read_roles(&link).await?, read(&link, DATABASES).await?);
-        let declared = catalog.clone();
-        let changes = task::beside(move || declared.changes(&roles, &databases)).await;
-        let mut refusals = carry_out(&link, changes).await?;
+        let mut refusals = put_in_force(&link, Part::Cluster(catalog)).await?;
         let present = read(&link, DATABASES).await?;
         let is_due = |it: &&Database| !it.extensions.is_empty() && present.contains_key(&it.name);
         for database in catalog.databases.iter().filter(|it| !it.absent).filter(is_due) {
             match session(&database.name).await {
                 Ok(link) => {
-                    let changes = database.extension_changes(
-                        &present[&database.name],
-                        &read(&link, EXTENSIONS).await?,
-                    );
-                    refusals.extend(carry_out(&link, changes).await?);
+                    let part = Part::Extensions { database, owner: &present[&database.name] };
+                    refusals.extend(put_in_force(&link, part).await?);
                 }
                 Err(ChangeError::Sql(error)) if error.answer().is_some() => {
                     refusals.push(format!("database {}: {}", database.name, error.words()));
@@ -85,16 +85,59 @@ impl Postgres {
     }
 }
 
+/// The part of a catalog that one session can change.
+#[derive(Clone, Copy)]
+enum Part<'c> {
+    /// Roles and databases.
+    Cluster(&'c Catalog),
+    Extensions {
+        database: &'c Database,
+        owner: &'c str,
+    },
+}
+
+/// Reads the server's catalog, and returns the changes that this part needs.
+async fn compare(link: &Link, part: Part<'_>) -> Result<Vec<Change>, SqlError> {
+    match part {
+        Part::Cluster(catalog) => {
+            let (roles, databases) = (read_roles(link).await?, read(link, DATABASES).await?);
+            let declared = catalog.clone();
+            Ok(task::beside(move || declared.changes(&roles, &databases)).await)
+        }
+        Part::Extensions { database, owner } => {
+            Ok(database.extension_changes(owner, &read(link, EXTENSIONS).await?))
+        }
+    }
+}
+
+/// Runs the needed statements and compares again. Returns a sentence for each refused statement, and for
+/// each other object that still differs.
+async fn put_in_force(link: &Link, part: Part<'_>) -> Result<Vec<String>, SqlError> {
+    let changes = compare(link, part).await?;
+    if changes.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut problems = carry_out(link, changes).await?;
+    for Change { object, action, .. } in compare(link, part).await? {
+        if problems.iter().all(|(reported, _)| *reported != object) {
+            let why =
+                format!("the statements succeeded, but {} is still needed", action.to_uppercase());
+            problems.push((object, why));
+        }
+    }
+    Ok(problems.into_iter().map(|(object, why)| format!("{object}: {why}")).collect())
+}
+
 async fn run(link: &Link, sql: &str) -> Result<(), SqlError> {
     let what = "change the catalog";
     let done = timeout_at(Instant::now() + STATEMENT_WITHIN, link.execute(what, sql)).await;
     done.map_err(|_| SqlError::TimedOut(what))?
 }
 
-/// One refused change keeps no other from its turn.
-async fn carry_out(link: &Link, changes: Vec<plan::Change>) -> Result<Vec<String>, SqlError> {
+/// Returns the object and the cause of each refused change. A refusal does not stop the other changes.
+async fn carry_out(link: &Link, changes: Vec<Change>) -> Result<Vec<(String, String)>, SqlError> {
     let mut refusals = Vec::new();
-    for plan::Change { object, action, sql } in changes {
+    for Change { object, action, sql } in changes {
         let why = match sql {
             Err(why) => why.to_owned(),
             Ok(sql) => match run(link, &sql).await {
@@ -110,7 +153,7 @@ async fn carry_out(link: &Link, changes: Vec<plan::Change>) -> Result<Vec<String
                 Err(error) => return Err(error),
             },
         };
-        refusals.push(format!("{object}: {why}"));
+        refusals.push((object, why));
     }
     Ok(refusals)
 }
@@ -128,9 +171,16 @@ async fn read_roles(link: &Link) -> Result<Found<FoundRole>, SqlError> {
             connection_limit: get(row, "rolconnlimit")?,
             is_first: get(row, "is_first")?,
             flags: get(row, "flags")?,
-            groups: get(row, "groups")?,
+            memberships: Vec::new(),
         };
         Ok((get(row, "name")?, found))
     };
-    rows.iter().map(role).collect()
+    let mut roles = rows.iter().map(role).collect::<Result<Found<_>, SqlError>>()?;
+    for row in link.rows("read the memberships", MEMBERSHIPS, Instant::now() + WITHIN).await? {
+        if let Some(member) = roles.get_mut(get::<&str>(&row, "member")?) {
+            let (role, grantor) = (get(&row, "role")?, get(&row, "grantor")?);
+            member.memberships.push(Membership { role, grantor });
+        }
+    }
+    Ok(roles)
 }

@@ -70,7 +70,16 @@ pub(super) struct FoundRole {
     /// The superuser that `initdb` has made.
     pub is_first: bool,
     pub flags: Vec<bool>,
-    pub groups: Vec<String>,
+    pub memberships: Vec<Membership>,
+}
+
+/// One grant of a role to a member.
+#[derive(Clone)]
+pub(super) struct Membership {
+    pub role: String,
+    /// From version 16 on, several grantors can grant the same role, and a `REVOKE` without `GRANTED BY`
+    /// removes only the grant of the bootstrap superuser. `None`: the server is older.
+    pub grantor: Option<String>,
 }
 
 pub(super) struct Change {
@@ -145,12 +154,15 @@ impl Role {
             return Vec::new();
         };
         let (object, role) = (format!("role {}", self.name), name(&self.name));
-        let has = found.map_or(&[][..], |it| &it.groups);
+        let has = found.map_or(&[][..], |it| &it.memberships);
         let grant = |it: &String| change(&object, "grant", format!("GRANT {} TO {role}", name(it)));
-        let revoke =
-            |it: &String| change(&object, "revoke", format!("REVOKE {} FROM {role}", name(it)));
-        let grants = wanted.iter().filter(|it| !has.contains(it)).map(grant);
-        grants.chain(has.iter().filter(|it| !wanted.contains(it)).map(revoke)).collect()
+        let revoke = |it: &Membership| {
+            let grantor = clause("GRANTED BY", it.grantor.as_ref(), name);
+            change(&object, "revoke", format!("REVOKE {} FROM {role}{grantor}", name(&it.role)))
+        };
+        let missing = wanted.iter().filter(|group| has.iter().all(|it| it.role != **group));
+        let undeclared = has.iter().filter(|it| !wanted.contains(&it.role));
+        missing.map(grant).chain(undeclared.map(revoke)).collect()
     }
 }
 
@@ -222,7 +234,7 @@ mod tests {
             verifier: Some(scram::of_people(&Secret::of("old"))),
             connection_limit: -1,
             flags: vec![true, false, true, false, false, false],
-            groups: vec!["staff".to_owned()],
+            memberships: vec![Membership { role: "staff".to_owned(), grantor: None }],
             is_first: false,
         };
         let first = FoundRole { is_first: true, ..app.clone() };

@@ -2,17 +2,27 @@
 
 use regent_engine::postgres::Catalog;
 use regent_engine::{Engine, StartAs, SyncNames};
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::rig::{LONG, Rig, epoch};
+use crate::rig::{LONG, Node, Rig, epoch};
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_open_primary_gets_the_catalog_once_and_its_log_gets_no_verifier() {
-    let rig = Rig::new();
+async fn closed_primary(rig: &Rig) -> Node {
     let mut one = rig.node_with("a", |it| it.socket_dir = Some(rig.base.clone()));
     one.pg.init(&rig.secrets).await.unwrap();
     one.pg.create_admin("dba", &rig.password).await.unwrap();
     one.start(&StartAs::Primary { names: SyncNames::Unprotected }).await;
+    one
+}
+
+async fn open(one: &Node) {
+    one.pg.write_epoch(epoch(1), &one.handle(), LONG).await.unwrap();
+    one.pg.open_clients(&[], &one.handle(), LONG).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_open_primary_gets_the_catalog_once_and_its_log_gets_no_verifier() {
+    let rig = Rig::new();
+    let one = closed_primary(&rig).await;
     let extensions = json!([
         { "name": "absent" }, { "name": "citext", "schema": "more" },
         { "name": "earthdistance" }, { "name": "cube" },
@@ -24,8 +34,7 @@ async fn an_open_primary_gets_the_catalog_once_and_its_log_gets_no_verifier() {
     let (catalog, handle): (Catalog, _) = (serde_json::from_value(file).unwrap(), one.handle());
     assert_eq!(one.pg.keep_catalog(&catalog, &handle).await.unwrap(), None, "it is closed");
 
-    one.pg.write_epoch(epoch(1), &handle, LONG).await.unwrap();
-    one.pg.open_clients(&[], &handle, LONG).await.unwrap();
+    open(&one).await;
     let admin = one.admin(&rig).await;
     admin.batch_execute("ALTER SYSTEM SET log_statement = 'all'").await.unwrap();
     let mut versions = Vec::new();
@@ -42,4 +51,45 @@ async fn an_open_primary_gets_the_catalog_once_and_its_log_gets_no_verifier() {
     let shop = one.session(&rig, "shop", "shop").await.unwrap();
     shop.batch_execute("CREATE TABLE names (name more.citext)").await.unwrap();
     assert!(one.log().contains("CREATE TABLE names") && !one.log().contains("SCRAM-SHA-256$"));
+}
+
+/// Applies a catalog, and returns what is reported as not in force.
+async fn apply(one: &Node, file: Value) -> Vec<String> {
+    let catalog: Catalog = serde_json::from_value(file).unwrap();
+    one.pg.keep_catalog(&catalog, &one.handle()).await.unwrap().unwrap()
+}
+
+/// From version 16 on, each grant has a row of its own, and a plain `REVOKE` removes only the bootstrap
+/// superuser's.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_undeclared_membership_is_revoked_whoever_has_granted_it() {
+    let rig = Rig::new();
+    let one = closed_primary(&rig).await;
+    open(&one).await;
+    let admin = one.admin(&rig).await;
+    let grants = "CREATE ROLE staff; CREATE ROLE app; CREATE ROLE migrations CREATEROLE;
+      GRANT staff TO migrations WITH ADMIN OPTION;
+      SET ROLE migrations; GRANT staff TO app; RESET ROLE; GRANT staff TO app";
+    admin.batch_execute(grants).await.unwrap();
+    let reported = apply(&one, json!({ "roles": [{ "name": "app", "in_roles": [] }] })).await;
+    let sql = "SELECT pg_has_role('app', 'staff', 'MEMBER')";
+    let is_member: bool = admin.query_one(sql, &[]).await.unwrap().get(0);
+    assert_eq!((is_member, reported), (false, Vec::new()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_catalog_that_still_differs_after_successful_statements_is_not_in_force() {
+    let rig = Rig::new();
+    let one = closed_primary(&rig).await;
+    open(&one).await;
+    // PostgreSQL truncates a name to 63 bytes with a notice, and `earthdistance` installs `cube`.
+    let long = "x".repeat(64);
+    let extensions = json!([{ "name": "cube", "absent": true }, { "name": "earthdistance" }]);
+    let file = json!({
+        "roles": [{ "name": long, "flags": [] }],
+        "databases": [{ "name": "shop", "extensions": extensions }],
+    });
+    let reported = apply(&one, file).await;
+    let objects: Vec<_> = reported.iter().map(|it| it.split(": ").next().unwrap()).collect();
+    assert_eq!(objects, [format!("role {long}").as_str(), "extension cube in shop"]);
 }
