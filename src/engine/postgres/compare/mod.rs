@@ -196,7 +196,8 @@ impl<'c> Comparison<'c> {
         true
     }
 
-    /// Leaves the standbys out that replay too late on purpose for a comparison to wait for them.
+    /// Leaves the standbys out that replay too late on purpose for a comparison to wait for them. If all
+    /// are delayed, nothing is compared, so they count as omissions unless the run searches for damage.
     pub async fn skip_delayed(&mut self) {
         let sql = "SELECT setting::int > 1000 AS is FROM pg_settings WHERE name = 'recovery_min_apply_delay'";
         for at in self.copies.clone() {
@@ -204,6 +205,13 @@ impl<'c> Comparison<'c> {
                 self.copies.retain(|copy| *copy != at);
                 self.lost.insert(at);
                 self.findings.delayed.push(self.names[at].clone());
+            }
+        }
+        if self.findings.delayed.len() + 1 == self.names.len() && !self.effort.is_deep {
+            for at in 1..self.names.len() {
+                let why =
+                    "all standbys are delayed, so no copy was compared; --deep checks the primary";
+                self.omit(at, String::new(), why.to_owned());
             }
         }
     }

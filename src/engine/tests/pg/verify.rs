@@ -178,6 +178,18 @@ async fn a_database_without_connections_is_left_out() {
     assert_eq!(left_out, [("b", "closed")], "{found:#?}");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_verification_that_finds_only_delayed_standbys_is_incomplete() {
+    let two = Two::with("CREATE TABLE numbers AS SELECT 1 AS n").await;
+    let standby = two.standby.session(&two.rig, "dba", "app").await.unwrap();
+    standby.batch_execute("ALTER SYSTEM SET recovery_min_apply_delay = '1h'").await.unwrap();
+    standby.batch_execute("SELECT pg_reload_conf()").await.unwrap();
+    let delay = "SELECT current_setting('recovery_min_apply_delay')";
+    while two.standby.value(&two.rig, delay).await != "1h" {}
+    let found = two.verify(false).await;
+    assert_eq!((found.table_count, found.omission_count), (0, 1), "{found:#?}");
+}
+
 /// Sound indexes of many forms, and those that the test damages.
 const INDEXED: &str = r#"CREATE TYPE mood AS ENUM ('calm'); CREATE DOMAIN temper AS mood;
   CREATE TYPE spot AS (x int, y int); CREATE EXTENSION citext;
