@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use regent_core::site::judge::{BeforeShut, may_shut, reportable};
 use regent_core::site::{Fact, Hearing, SiteOrder, Task};
-use regent_engine::{Gates, Lane, SiteError, SiteSession};
+use regent_engine::{Gates, Lane, SCHEMAS_DIFFER, SiteError, SiteSession};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -112,12 +112,11 @@ impl Member {
         sleep(AGAIN).await;
         loop {
             session.belongs_to(&self.me, order).await?;
-            let mut problem = session.unguarded().await?;
+            let guards = session.unguarded().await?;
             // The stream's loop reports another site that does not answer.
-            let differs = differs(session, order).await.unwrap_or_default();
-            if differs.starts_with(regent_engine::SCHEMAS_DIFFER) {
-                problem = [problem, differs].join("; ").trim_start_matches("; ").to_owned();
-            }
+            let compared = differs(session, order).await.ok().flatten();
+            let before = self.known.lock().problem.clone().unwrap_or_default();
+            let problem = site_problem(&guards, compared.as_deref(), &before);
             self.has_problem(&problem);
             sleep(GUARDS_EVERY[usize::from(!problem.is_empty())]).await;
         }
@@ -164,8 +163,9 @@ impl Member {
                 Fact::Surveyed(session.survey().await?)
             }
             Task::Check { value, drain_ms } => match differs(session, order).await? {
-                why if why.is_empty() => self.check(session, value, drain_ms).await?,
-                why => {
+                None => Fact::Refused("the other site's schema cannot be compared".to_owned()),
+                Some(why) if why.is_empty() => self.check(session, value, drain_ms).await?,
+                Some(why) => {
                     let own = session.unguarded().await?;
                     Fact::Refused(reportable([why, own].join("; ").trim_end_matches("; ")))
                 }
@@ -235,14 +235,29 @@ impl Member {
     }
 }
 
-/// How the other site's schema differs, or what a migration has left to do there; empty: nothing.
-async fn differs(session: &dyn SiteSession, order: &SiteOrder) -> Result<String, SiteError> {
+/// How the other site's schema differs, or what a migration has left to do there; empty: nothing. `None`:
+/// there is no primary to compare with.
+async fn differs(
+    session: &dyn SiteSession,
+    order: &SiteOrder,
+) -> Result<Option<String>, SiteError> {
     match &order.hearing {
         Hearing::From(source) if !order.is_alone && !order.is_closed => {
-            session.differs(source).await
+            session.differs(source).await.map(Some)
         }
-        _ => Ok(String::new()),
+        _ => Ok(None),
     }
+}
+
+/// The problem to report. If the schemas could not be `compared`, a difference that was reported `before`
+/// stays, because otherwise the audit chain would record that the problem is over.
+fn site_problem(guards: &str, compared: Option<&str>, before: &str) -> String {
+    let schemas = match compared {
+        Some(found) => Some(found).filter(|it| it.starts_with(SCHEMAS_DIFFER)),
+        None => before.find(SCHEMAS_DIFFER).map(|at| &before[at..]),
+    };
+    let parts = [guards].into_iter().chain(schemas).filter(|it| !it.is_empty());
+    parts.collect::<Vec<_>>().join("; ")
 }
 
 async fn drain(session: &dyn SiteSession, value: u32, ms: u64) -> Result<(), SiteError> {
@@ -255,4 +270,18 @@ async fn drain(session: &dyn SiteSession, value: u32, ms: u64) -> Result<(), Sit
         );
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_difference_of_the_schemas_stays_a_problem_until_a_comparison_finds_none() {
+        let difference = format!("{SCHEMAS_DIFFER}: only eu has table notes");
+        let found = site_problem("no guard", Some(&difference), "");
+        assert_eq!(found, format!("no guard; {difference}"));
+        assert_eq!(site_problem("", None, &found), difference);
+        assert_eq!(site_problem("", Some(""), &found), "");
+    }
 }
