@@ -188,14 +188,8 @@ async fn begin(context: &Context, request: v1::BeginWorkRequest, common: Common)
     if !sentences::is_done(&work) {
         return Err(CliError::refused(format!("{what} did not end well")).because(work.end));
     }
-    if work.kind() == v1::work::Kind::Restart {
-        // A standby that starts before its primary keeps a higher value that the primary still has.
-        for line in conditions(&cluster, service, &work, &[PENDING]).await.unwrap_or_default().1 {
-            context.out.note(&format!("warning: another restart may be needed for {line}"));
-        }
-    }
-    for line in conditions(&cluster, service, &work, &REFUSED).await.unwrap_or_default().1 {
-        context.out.note(&format!("warning: changed settings are not in force on {line}"));
+    for warning in settings_warnings(explain(&cluster, service).await.ok().as_ref(), &work) {
+        context.out.note(&format!("warning: {warning}"));
     }
     context.out.value(
         || json!({ "service": service, "work": json::work(&work) }),
@@ -340,24 +334,52 @@ async fn follow(context: &Context, cluster: &Cluster, service: &str, id: u64) ->
 
 /// What the leader and the instances say of the work.
 async fn news(cluster: &Cluster, service: &str, work: &v1::Work) -> Outcome<Vec<String>> {
-    let (mut lines, of_instances) = conditions(cluster, service, work, &TOLD).await?;
+    let answer = explain(cluster, service).await?;
+    let mut lines: Vec<_> = answer.report.iter().map(|line| line.text.clone()).collect();
     // The leader's line may be about the fault instead.
     if !work.waits_for.is_empty() && !lines.iter().any(|line| line.ends_with(&work.waits_for)) {
         lines.push(format!("{} {} waits: {}", name(work.kind), work.id, work.waits_for));
     }
-    lines.extend(of_instances);
+    lines.extend(conditions(&answer, work, &TOLD));
     Ok(lines)
 }
 
-/// The leader's lines, and the conditions of these kinds on the instances of the work.
-async fn conditions(
-    cluster: &Cluster,
-    service: &str,
-    work: &v1::Work,
-    kinds: &[&str],
-) -> Outcome<(Vec<String>, Vec<String>)> {
+async fn explain(cluster: &Cluster, service: &str) -> Outcome<v1::ExplainResponse> {
     let request = v1::ExplainRequest { service: service.to_owned() };
-    let answer = cluster.call("explain the work", method::EXPLAIN, &request).await?;
+    cluster.call("explain the work", method::EXPLAIN, &request).await
+}
+
+/// The warnings about settings that are not in force after finished work. `answer` is `None` if the leader
+/// has not answered.
+fn settings_warnings(answer: Option<&v1::ExplainResponse>, work: &v1::Work) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let views = answer.map_or(&[][..], |it| &it.instances);
+    let has_reported = |name: &str| {
+        let view = views.iter().find(|it| it.instance == name);
+        view.and_then(|it| it.fact.as_ref()).is_some_and(|fact| fact.observation.is_some())
+    };
+    let names = work.instances.iter().map(String::as_str);
+    let unchecked = names.filter(|name| !has_reported(name)).collect::<Vec<_>>().join(", ");
+    if !unchecked.is_empty() {
+        warnings.push(format!(
+            "it is unknown whether the settings are in force on {unchecked}; see `regent status`"
+        ));
+    }
+    let Some(answer) = answer else { return warnings };
+    if work.kind() == v1::work::Kind::Restart {
+        // A standby that starts before its primary keeps a higher value that the primary still has.
+        for line in conditions(answer, work, &[PENDING]) {
+            warnings.push(format!("another restart may be needed for {line}"));
+        }
+    }
+    for line in conditions(answer, work, &REFUSED) {
+        warnings.push(format!("changed settings are not in force on {line}"));
+    }
+    warnings
+}
+
+/// The conditions of these kinds on the instances of the work.
+fn conditions(answer: &v1::ExplainResponse, work: &v1::Work, kinds: &[&str]) -> Vec<String> {
     let mut found = Vec::new();
     for one in answer.instances.iter().filter(|one| work.instances.contains(&one.instance)) {
         let all =
@@ -365,8 +387,27 @@ async fn conditions(
         let told = all.filter(|condition| kinds.contains(&condition.kind.as_str()));
         found.extend(told.map(|condition| format!("{}: {}", one.instance, condition.detail)));
     }
-    Ok((answer.report.into_iter().map(|line| line.text).collect(), found))
+    found
 }
 
 /// Each verb that moves a primary says this before it acts.
 pub const UNLOGGED: &str = "note: unlogged tables are empty after a change of the primary";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_that_could_not_be_checked_do_not_pass_for_settings_in_force() {
+        let work = v1::Work { instances: vec!["pg1".into(), "pg2".into()], ..Default::default() };
+        let mut reporting = v1::InstanceView { instance: "pg1".into(), ..Default::default() };
+        reporting.fact.get_or_insert_default().observation.get_or_insert_default();
+        let silent = v1::InstanceView { instance: "pg2".into(), ..Default::default() };
+        let answer =
+            v1::ExplainResponse { instances: vec![reporting, silent], ..Default::default() };
+        for (answer, unchecked) in [(Some(&answer), " on pg2;"), (None, " on pg1, pg2;")] {
+            let warnings = settings_warnings(answer, &work);
+            assert!(matches!(&warnings[..], [one] if one.contains(unchecked)), "{warnings:?}");
+        }
+    }
+}

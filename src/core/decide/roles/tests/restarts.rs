@@ -194,3 +194,17 @@ fn the_standby_that_keeps_up_does_not_restart_beside_a_lagging_one() {
         assert_eq!(told(&bench), wanted, "{:#?}", bench.lines);
     }
 }
+
+#[test]
+fn a_reload_is_not_done_on_an_instance_whose_report_is_old() {
+    let mut bench = Bench::established(spec(Mode::Quorum));
+    ask(&mut bench, WorkKind::Reload, &[]);
+    let open_work = |bench: &Bench| bench.state.upkeep()[&service()].open_work().cloned();
+    let id = open_work(&bench).unwrap().id;
+    ALL.into_iter().for_each(|who| bench.says(who, |seen| seen.worked = id));
+    bench.now += 3_000;
+    bench.decide_for(&["a", "b"], 500);
+    assert_eq!(open_work(&bench).unwrap().done, [name("a"), name("b")].into());
+    bench.decide_for(&ALL, 500);
+    assert!(open_work(&bench).is_none());
+}
