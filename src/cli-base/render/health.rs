@@ -74,8 +74,8 @@ pub fn service(it: &ServiceHealth) -> String {
             format!("{}/{}", place.region, place.zone),
             if is_primary { "primary" } else { role }.to_owned(),
             state(one),
-            known(one.lag.map(lag)),
-            known(one.lag.map(|lag| bytes(lag.bytes))),
+            known(one.lag.and_then(lag)),
+            known(one.lag.and_then(lag_bytes)),
             known(one.replay_bytes.map(bytes)),
         ]);
     }
@@ -160,8 +160,17 @@ fn lasts(it: &ServiceHealth) -> String {
     at_least(!it.since_exact, it.at_ms.saturating_sub(it.since_ms))
 }
 
-fn lag(lag: Lag) -> String {
-    at_least(lag.lower_bound, lag.ms)
+/// `None` for a lower bound of zero, which says nothing and would read as "no lag".
+fn lag(lag: Lag) -> Option<String> {
+    (!lag.lower_bound || lag.ms > 0).then(|| at_least(lag.lower_bound, lag.ms))
+}
+
+/// The same in bytes.
+fn lag_bytes(lag: Lag) -> Option<String> {
+    match lag.lower_bound {
+        true => (lag.bytes > 0).then(|| format!(">{}", bytes(lag.bytes))),
+        false => Some(bytes(lag.bytes)),
+    }
 }
 
 fn bytes(count: u64) -> String {
@@ -202,9 +211,11 @@ fn primary(it: &ServiceHealth) -> String {
 }
 
 fn worst_region(it: &ServiceHealth) -> String {
-    let worst = it.regions.iter().max_by_key(|region| region.lag.map_or(u64::MAX, |lag| lag.ms));
-    worst.map_or_else(String::new, |region| match region.lag {
-        Some(behind) => format!("{}: {} behind", region.name, lag(behind)),
+    let worst = it.regions.iter().max_by_key(|region| {
+        (region.lag.and_then(lag).is_none(), region.lag.map(|behind| behind.ms))
+    });
+    worst.map_or_else(String::new, |region| match region.lag.and_then(lag) {
+        Some(behind) => format!("{}: {behind} behind", region.name),
         None => format!("{}: lag unknown", region.name),
     })
 }

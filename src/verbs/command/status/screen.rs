@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use regent_rpc::convert::words::Severity;
+use regent_rpc::convert::words::{Severity, Writes};
 use regent_rpc::pb::v1;
 use serde_json::Value;
 
@@ -68,9 +68,12 @@ pub fn verdict(status: &Status) -> (&str, String) {
     }
     findings.sort_by_key(|(severity, _)| health::rank(severity));
     let Some(&(worst, _)) = findings.first() else {
-        return match &all[..] {
-            [one] => ("ok", health::headline(one)),
-            _ => ("ok", format!("{} services take writes.", all.len())),
+        let following = all.iter().filter(|it| it.writes() == Some(Writes::Follows)).count();
+        let writable = format!("{} services take writes", all.len() - following);
+        return match (&all[..], following) {
+            ([one], _) => ("ok", health::headline(one)),
+            (_, 0) => ("ok", format!("{writable}.")),
+            _ => ("ok", format!("{writable}, and {following} follow an outside primary.")),
         };
     };
     let more = findings.len().saturating_sub(MAX_FINDINGS);

@@ -266,6 +266,29 @@ fn screens_without_evidence() {
 }
 
 #[test]
+fn a_lower_bound_of_zero_is_shown_as_unknown() {
+    let mut scene = Scene::new().silent(&[0]).runs(&[1, 2], Run::Standby);
+    set_lag(&mut scene.orders, 0);
+    let scene = scene.down("the primary is gone".into(), Reason::NONE);
+    let words = |service| {
+        let text = screen::as_text(&scene.status(service));
+        Vec::from_iter(text.split_whitespace()).join(" ")
+    };
+    let (all, one) = (words(None), words(Some("orders")));
+    assert!(one.contains("pg3 us/a standby disconnected unknown unknown"), "{one}");
+    assert!(all.contains("us: lag unknown"), "{all}");
+}
+
+#[test]
+fn the_check_does_not_say_that_a_following_service_takes_writes() {
+    let mut scene = Scene::new();
+    assert_eq!(screen::verdict(&scene.status(None)).1, "2 services take writes.");
+    scene.orders.writes = Writes::Follows;
+    let line = "1 services take writes, and 1 follow an outside primary.";
+    assert_eq!(screen::verdict(&scene.status(None)), ("ok", line.into()));
+}
+
+#[test]
 fn a_lost_coordinator_is_a_warning_of_the_cluster_and_not_of_a_service() {
     let scene = Scene { dead_nodes: 1, ..Scene::new() };
     assert_eq!(screen::verdict(&scene.status(None)).0, "warning");
