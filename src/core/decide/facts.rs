@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use super::replay::Pace;
 use crate::agent::calm::{BEAT, CALL_WITHIN, SILENT_AFTER, STANDBY_REST};
 use crate::id::{InstanceName, Revision, ServiceName};
-use crate::role::observe::Observation;
+use crate::role::observe::{Observation, Run};
+use crate::role::{CompleteProof, Loss};
 use crate::time::{Micros, Reading};
 
 /// What is known of one instance.
@@ -39,11 +40,26 @@ struct Known {
     instances: BTreeMap<InstanceName, Fact>,
     /// The standbys that have WAL to replay.
     replays: BTreeMap<InstanceName, Pace>,
+    /// See [`Facts::commits_wait`].
+    commits_wait: BTreeMap<InstanceName, bool>,
     /// The count of [`Facts::news`] at its last news.
     news: u64,
 }
 
 impl Known {
+    /// A server that has crashed reports no lowered setting any more, so its last answer is kept.
+    fn note_commits(&mut self, instance: &InstanceName, seen: &Observation) {
+        match seen.run {
+            Run::Primary if seen.position.is_some() => {
+                self.commits_wait.insert(instance.clone(), seen.tampered.is_empty());
+            }
+            // The agent cannot query its server, so it would not notice a lowered setting.
+            Run::Primary => self.commits_wait.retain(|name, waits| name != instance || !*waits),
+            Run::Standby | Run::Rebuilding => _ = self.commits_wait.remove(instance),
+            Run::Down | Run::Starting | Run::Stopping => {}
+        }
+    }
+
     /// A primary reports how far its standbys have flushed. Without that, a resting standby would seem to lag
     /// by the age of its report.
     fn advance_standbys(&mut self, primary: &InstanceName, seen: &Observation) {
@@ -97,6 +113,26 @@ impl Facts {
         self.rows.get(service)?.replays.get(instance)?.time_ms(bytes)
     }
 
+    /// Whether all commits of a primary waited for its sync set, by the last report in which it ran.
+    /// `None`: this leader has no such report, or the agent could not query the server.
+    pub fn commits_wait(&self, service: &ServiceName, primary: &InstanceName) -> Option<bool> {
+        self.rows.get(service)?.commits_wait.get(primary).copied()
+    }
+
+    /// The loss to name for a role change away from `primary`, for which the log has computed `loss`. The
+    /// receipts of standbys prove nothing about commits that did not wait for them, for example under
+    /// `synchronous_commit = off`. So the loss is unknown if the primary has reported such commits.
+    pub fn loss_to_name(
+        &self,
+        service: &ServiceName,
+        primary: &InstanceName,
+        complete: CompleteProof,
+        loss: Loss,
+    ) -> Loss {
+        let skipped_standbys = self.commits_wait(service, primary) == Some(false);
+        if complete == CompleteProof::Recruits && skipped_standbys { Loss::default() } else { loss }
+    }
+
     /// An observation arrived; `age` is how long relays had it.
     pub fn observed(
         &mut self,
@@ -109,6 +145,9 @@ impl Facts {
         let heard = now.minus(age);
         let known = self.rows.entry(service.clone()).or_default();
         known.advance_standbys(instance, &observation);
+        if known.instances.get(instance).is_none_or(|fact| fact.heard.since(heard) == Micros(0)) {
+            known.note_commits(instance, &observation);
+        }
         match Pace::after(known.replays.get(instance), &observation, heard) {
             Some(pace) => drop(known.replays.insert(instance.clone(), pace)),
             None => drop(known.replays.remove(instance)),

@@ -48,11 +48,7 @@ fn show(
         }
     };
     let seconds = |ms: u64| ms as f64 / 1_000.0;
-    let loss = |exposure| match exposure {
-        Exposure::Nothing => Some(0.0),
-        Exposure::About(lag) => Some(seconds(lag.ms)),
-        Exposure::Unknown | Exposure::NoStandby => None,
-    };
+    let loss = |exposure: Exposure| exposure.known_ms().map(seconds);
     set(&metrics.service_writable, &|it| Some(f64::from(it.writes == Writes::Ok)));
     set(&metrics.service_unwritable, &|it| match it.writes {
         Writes::Ok | Writes::Follows => Some(0.0),

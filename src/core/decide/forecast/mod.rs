@@ -129,6 +129,9 @@ impl fmt::Display for Forecast {
             Fate::Changes if self.loss == Loss::NOTHING => {
                 write!(f, "{names} becomes primary, and nothing is lost{but}")
             }
+            Fate::Changes if self.loss == Loss::default() => {
+                write!(f, "{names} becomes primary, and the loss has no known bound{but}")
+            }
             Fate::Changes => {
                 write!(f, "{names} becomes primary, and at most {} are lost{but}", self.loss)
             }
@@ -257,8 +260,10 @@ impl<'f> Forecaster<'f> {
             }
             let newest = self.copy.operations_of(name).last().map(|(_, row)| row);
             if let Some(row) = newest.filter(|row| row.epoch > Some(role.epoch)) {
-                (forecast.candidate, forecast.loss, forecast.miss) =
-                    (row.to.clone(), row.loss, row.miss());
+                (forecast.candidate, forecast.miss) = (row.to.clone(), row.miss());
+                // The played leader has no report of a dead primary, and the real one has.
+                let named = |proof| self.live.facts.loss_to_name(name, primary, proof, row.loss);
+                forecast.loss = row.complete.map_or(row.loss, named);
                 forecast.replay = played.slowest_replay(ms);
                 forecast.fate =
                     if row.to.as_ref() == Some(primary) { Fate::Stays } else { Fate::Changes };

@@ -279,6 +279,13 @@ impl Look<'_> {
         approval: Option<Revision>,
         text: String,
     ) -> Action {
+        let proven = self.case(None).and_then(|case| proofs(&case, candidate, loss).ok());
+        let loss = match (proven, &self.role.holder) {
+            (Some((_, proof)), Some(old)) => {
+                self.view.facts.loss_to_name(self.name, old, proof, loss)
+            }
+            _ => loss,
+        };
         let command = Command::Role(
             self.name.clone(),
             RoleCommand::GrantRole {

@@ -157,7 +157,8 @@ impl Summaries {
         let (writes, cause) = evidence.writes();
         evidence.sample_wal(&mut memory.wal);
         // A primary whose agent alone is silent may have written much since its last report.
-        if writes == Writes::Unknown && evidence.primary_report().is_none() {
+        let runs_unseen = writes == Writes::Unknown && evidence.primary_report().is_none();
+        if runs_unseen {
             memory.wal = WalHistory::default();
         }
         let period = memory.period_with(writes, &evidence);
@@ -169,8 +170,8 @@ impl Summaries {
             is_since_exact: period.is_exact,
             primary: evidence.holder().map(|it| it.name.clone()),
             regions: evidence.regions(&instances),
-            primary_loss: evidence.primary_loss(&instances),
-            region_loss: evidence.region_loss(&instances),
+            primary_loss: evidence.primary_loss(&instances, runs_unseen),
+            region_loss: evidence.region_loss(&instances, runs_unseen),
             restorable: evidence.primary_report().and_then(|it| it.restorable.clone()),
             instances,
             problems: Vec::from_iter(cause.map(|it| Problem { since: Some(period.since), ..it })),

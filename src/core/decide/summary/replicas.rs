@@ -81,11 +81,21 @@ impl Evidence<'_> {
         let is_gone = self.primary_report().is_none_or(|seen| seen.run != Run::Primary)
             && self.sources().all(|(_, it)| it.writable.is_none());
         let or_more = |lag: Lag| Lag { is_lower_bound: lag.is_lower_bound || is_gone, ..lag };
-        let lag_of = |at| history.lag_of(at).or_else(|| self.lag_by_log(at));
+        let lag_of = |at| match history.lag_of(at) {
+            // A new leader's own samples begin with its election, and the log reaches further back.
+            Some(lag) if lag.is_lower_bound => {
+                let by_log = self.lag_by_log(at).map_or(lag.ms, |it| it.ms);
+                Some(Lag { ms: lag.ms.max(by_log), ..lag })
+            }
+            exact => exact.or_else(|| self.lag_by_log(at)),
+        };
         let health = Health::of(self.view, &self.spec.name);
         let one = |it: &InstanceSpec| {
             let last = self.view.facts.of(&self.spec.name, &it.name);
-            let standby = self.report(&it.name).filter(|seen| seen.run == Run::Standby);
+            // An agent that cannot query its server reports no position, and a backlog of 0.
+            let standby = self
+                .report(&it.name)
+                .filter(|seen| seen.run == Run::Standby && seen.position.is_some());
             InstanceSummary {
                 name: it.name.clone(),
                 locality: it.locality.clone(),
@@ -107,8 +117,8 @@ impl Evidence<'_> {
         self.spec.instances.iter().map(one).collect()
     }
 
-    /// A lower bound from the watermarks in the log, for a leader that has no report of the primary. They
-    /// are one renewal apart, so a shorter lag stays unknown.
+    /// A lower bound from the watermarks in the log, for a time of which this leader has no report of the
+    /// primary. They are one renewal apart, so a shorter lag stays unknown.
     fn lag_by_log(&self, received: Lsn) -> Option<Lag> {
         let health = Health::of(self.view, &self.spec.name).ok()?;
         let newest = health.marks().last().filter(|it| it.at.epoch == health.role.epoch)?.at;
@@ -132,16 +142,21 @@ impl Evidence<'_> {
         others.map(|region| (region.clone(), best(region))).collect()
     }
 
-    pub fn primary_loss(&self, instances: &[InstanceSummary]) -> Exposure {
-        self.exposure(instances, |it, primary| it.name != primary.name)
+    /// `runs_unseen`: the primary may take writes while its agent is silent.
+    pub fn primary_loss(&self, instances: &[InstanceSummary], runs_unseen: bool) -> Exposure {
+        self.exposure(instances, runs_unseen, |it, primary| it.name != primary.name)
     }
 
-    pub fn region_loss(&self, instances: &[InstanceSummary]) -> Exposure {
+    pub fn region_loss(&self, instances: &[InstanceSummary], runs_unseen: bool) -> Exposure {
         let case = Case::of(self.view.state, &self.spec.name, None);
         let is_remote = |it: &InstanceSummary, primary: &InstanceSpec| {
             it.locality.region != primary.locality.region
         };
-        match (self.exposure(instances, is_remote), case.and_then(|it| it.hard_rpo())) {
+        // H8: a hard RPO says nothing about a standby that is no witness.
+        let hard_rpo = case
+            .and_then(|it| it.hard_rpo())
+            .filter(|(_, witnesses)| witnesses.iter().any(|name| self.received(name).is_some()));
+        match (self.exposure(instances, runs_unseen, is_remote), hard_rpo) {
             // The lag also counts the time in which commits have waited.
             (Exposure::About(lag), Some((ms, _))) if lag.ms > ms => {
                 Exposure::About(Lag { ms, is_lower_bound: false, ..lag })
@@ -153,6 +168,7 @@ impl Evidence<'_> {
     fn exposure(
         &self,
         instances: &[InstanceSummary],
+        runs_unseen: bool,
         survives: fn(&InstanceSummary, &InstanceSpec) -> bool,
     ) -> Exposure {
         let (Some(role), Some(holder)) = (self.role, self.holder()) else {
@@ -165,7 +181,7 @@ impl Evidence<'_> {
         if role.engine(self.spec, self.view.state.level()) == Engine::Exec {
             return Exposure::Nothing;
         }
-        if role.instances.keys().any(|name| role.is_in_doubt(name)) {
+        if runs_unseen || role.instances.keys().any(|name| role.is_in_doubt(name)) {
             return Exposure::Unknown;
         }
         // Each commit is on k members of its set. So it is safe while fewer than k are missing.
@@ -174,14 +190,14 @@ impl Evidence<'_> {
         };
         let is_safe =
             |set: &SyncSet| set.members.iter().filter(|it| !is_there(it)).count() < set.k as usize;
-        let last = self.view.facts.of(&self.spec.name, &holder.name);
-        let waits = self.spec.policy.mode == Mode::Quorum
-            && role.set.is_some()
-            && last.is_none_or(|it| it.observation.tampered.is_empty());
-        if waits && role.set.iter().all(is_safe) {
+        if self.spec.policy.mode == Mode::Quorum && role.set.as_ref().is_some_and(is_safe) {
             // A lag says nothing of the commits of a former set.
             let is_covered = role.uncovered_sets.iter().all(is_safe);
-            return if is_covered { Exposure::Nothing } else { Exposure::Unknown };
+            match self.view.facts.commits_wait(&self.spec.name, &holder.name) {
+                Some(true) if is_covered => return Exposure::Nothing,
+                Some(true) | None => return Exposure::Unknown,
+                Some(false) => {}
+            }
         }
         left.iter().filter_map(|it| it.lag).min().map_or(Exposure::Unknown, Exposure::About)
     }

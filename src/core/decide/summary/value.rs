@@ -133,10 +133,22 @@ pub enum Exposure {
     Nothing,
     /// The lag of the best surviving standby. This is an estimate, and not the bound of a failover.
     About(Lag),
-    /// No surviving standby reports its position.
+    /// No surviving standby reports its position, or the primary's commits cannot be checked.
     Unknown,
     /// No instance would survive.
     NoStandby,
+}
+
+impl Exposure {
+    /// The loss as a single number, for a metric. A lower bound is none, because it can be zero however much
+    /// is at stake.
+    pub const fn known_ms(self) -> Option<u64> {
+        match self {
+            Self::Nothing => Some(0),
+            Self::About(lag) if !lag.is_lower_bound => Some(lag.ms),
+            Self::About(_) | Self::Unknown | Self::NoStandby => None,
+        }
+    }
 }
 
 /// One instance.
@@ -162,7 +174,7 @@ pub struct InstanceSummary {
     pub report_age_ms: Option<u64>,
     /// `None`: unknown, or it is the primary.
     pub lag: Option<Lag>,
-    /// WAL that a standby has received and not replayed.
+    /// WAL that a standby has received and not replayed; `None`: unknown, or it is the primary.
     pub replay_bytes: Option<u64>,
     /// The stop check for this instance.
     pub stop: crate::state::permits::Answer,

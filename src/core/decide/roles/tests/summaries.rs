@@ -13,9 +13,9 @@ use crate::decide::summary::{
 use crate::id::Nonce;
 use crate::lease::skew::SkewVerdict;
 use crate::reply::Reply;
-use crate::role::Lsn;
 use crate::role::condition::{Condition, ConditionKind, OWN_COMMIT_WAITS};
-use crate::role::observe::Discarded;
+use crate::role::observe::{Discarded, Run};
+use crate::role::{Lsn, RpoPromise};
 use crate::spec::{Mode, SyncScope};
 use crate::state::State;
 use crate::state::role::question::Say;
@@ -100,6 +100,48 @@ fn a_leader_that_never_saw_the_primary_takes_the_lag_from_the_log() {
     it.term += 1;
     let lag = it.after(3_000).regions["us"].unwrap();
     assert!(lag.is_lower_bound && (10_000..=20_000).contains(&lag.ms), "{lag:?}");
+}
+
+#[test]
+fn a_new_leader_does_not_count_the_lag_of_a_standby_from_zero() {
+    let mut it = Watched::new(Bench::in_two_regions(|policy| policy.placement.rpo_ms = 5_000));
+    it.bench.agents.get_mut("c").unwrap().starves = true;
+    it.after(20_000);
+    it.term += 1;
+    let found = it.after(1_000);
+    let lag = found.regions["us"].unwrap();
+    assert!(lag.is_lower_bound && (10_000..=21_000).contains(&lag.ms), "{lag:?}");
+    assert!(codes(&found).contains(&"health_region_behind"), "{found:?}");
+}
+
+#[test]
+fn a_standby_whose_agent_cannot_query_it_has_no_known_lag_or_backlog() {
+    let mut it = Watched::new(Bench::established(spec(Mode::Quorum)));
+    it.bench.says("b", |seen| (seen.position, seen.receiver) = (None, None));
+    let standby = it.now().instances.remove(1);
+    assert_eq!((standby.lag, standby.replay_bytes), (None, None));
+}
+
+#[test]
+fn a_hard_rpo_limits_the_loss_of_a_region_only_while_a_witness_reports() {
+    let mut spec = spec(Mode::Lease);
+    spec.instances[1..].iter_mut().for_each(|it| it.locality.region = "us".to_owned());
+    let mut it = Watched::new(Bench::established(spec));
+    it.bench.promises.rpo = Some(RpoPromise { ms: 5_000, witnesses: [name("b")].into() });
+    for standby in ["b", "c"] {
+        it.bench.agents.get_mut(standby).unwrap().starves = true;
+    }
+    assert_eq!(it.after(20_000).region_loss.known_ms(), Some(5_000));
+    it.bench.cut(&["b"], true, 0);
+    assert_eq!(it.after(3_000).region_loss.known_ms(), Some(23_000));
+}
+
+#[test]
+fn a_lower_bound_is_no_figure_for_the_loss() {
+    let mut it = Watched::new(Bench::established(spec(Mode::Lease)));
+    assert_eq!(it.now().primary_loss.known_ms(), Some(0));
+    it.bench.says("a", |seen| seen.run = Run::Down);
+    assert_eq!(it.now().primary_loss.known_ms(), None);
 }
 
 #[test]
@@ -196,6 +238,29 @@ fn no_loss_is_promised_only_while_commits_wait_for_a_standby_that_reports() {
     assert_eq!(it.after(3_000).primary_loss, Exposure::Unknown);
     let mut lease = Watched::new(Bench::established(spec(Mode::Lease)));
     assert!(matches!(lease.now().primary_loss, Exposure::About(_)));
+}
+
+#[test]
+fn the_loss_is_unknown_while_the_primary_may_run_without_its_agent() {
+    let mut it = Watched::new(Bench::established(spec(Mode::Quorum)));
+    it.bench.decide_for(&["b", "c"], 2_500);
+    assert_eq!(it.now().primary_loss, Exposure::Unknown);
+}
+
+#[test]
+fn the_loss_is_unknown_to_a_leader_that_has_never_seen_the_primary() {
+    let mut it = Watched::new(Bench::established(spec(Mode::Quorum)));
+    it.bench.cut(&["a"], true, 0);
+    (it.bench.facts, it.term) = (Default::default(), 2);
+    assert_eq!(it.after(200).primary_loss, Exposure::Unknown);
+}
+
+#[test]
+fn a_crash_does_not_hide_that_commits_have_skipped_the_standbys() {
+    let mut it = Watched::new(Bench::established(spec(Mode::Quorum)));
+    it.bench.says("a", |seen| seen.tampered = "synchronous_commit is off".into());
+    it.bench.says("a", |seen| (seen.run, seen.tampered) = (Run::Down, String::new()));
+    assert_ne!(it.now().primary_loss, Exposure::Nothing);
 }
 
 #[test]
