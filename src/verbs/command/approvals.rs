@@ -437,6 +437,7 @@ mod tests {
         let asked = failover("orders").approval.expect("a request");
         let text = question::screen("orders", &v1::ExplainResponse::default(), &asked);
         assert!(text.contains("missing proof  pg1 may still serve\n"), "{text}");
-        assert!(text.contains("lost likely    About 622 ms of commits are lost"), "{text}");
+        assert!(text.contains("lost likely    If the old primary still runs"), "{text}");
+        assert!(text.contains("622"), "{text}");
     }
 }
