@@ -30,11 +30,13 @@ pub(super) fn record(health: &Health<'_>, decision: &mut Decision) {
 /// Ends a waived fence when the old primary reports, and a loss that a rewind has measured as none.
 pub(super) fn close(health: &Health<'_>, decision: &mut Decision) {
     let (state, name) = (health.view.state, &health.spec.name);
-    for Aftermath { operation: id, from, waived_by, loss, .. } in state.aftermath(name) {
+    for open in state.aftermath(name) {
+        let Aftermath { operation: id, from, waived_by, loss, .. } = open;
+        let is_original =
+            health.role.instances.get(from).is_some_and(|it| open.is_at_old_primary(it));
+        let report = health.seen(from).filter(|_| is_original);
         let is_ended = |seen: &Observation| match seen.run {
-            Run::Standby | Run::Rebuilding => true,
-            // An instance in quarantine may be a copy, whose original runs on.
-            Run::Down => health.role.instances.get(from).is_some_and(|it| it.quarantined.is_none()),
+            Run::Standby | Run::Rebuilding | Run::Down => true,
             Run::Primary => from == health.primary && seen.serving == health.role.epoch,
             Run::Starting | Run::Stopping => false,
         };
@@ -43,7 +45,7 @@ pub(super) fn close(health: &Health<'_>, decision: &mut Decision) {
             is_its && it.discarded.count == 0 && !it.discarded.is_partial
         };
         let row = state.operations().get(&(name.clone(), *id));
-        let (fence, reason) = if waived_by.is_some() && health.seen(from).is_some_and(is_ended) {
+        let (fence, reason) = if waived_by.is_some() && report.is_some_and(is_ended) {
             (true, reason!(old_primary_reports, from))
         } else if loss.is_some() && state.measured_losses(name).iter().any(is_whole) {
             (false, reason!(rewind_found_no_loss, from))

@@ -40,7 +40,7 @@ impl Evidence<'_> {
 
     pub fn aftermath(&self) -> Vec<Problem> {
         let (service, mut found) = (&self.spec.name, Vec::new());
-        for Aftermath { operation: id, from, at, waived_by, loss } in
+        for Aftermath { operation: id, from, at, waived_by, loss, .. } in
             self.view.state.aftermath(service)
         {
             let mut add = |code, what, next| {

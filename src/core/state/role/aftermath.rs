@@ -3,7 +3,7 @@
 
 use minicbor::{Decode, Encode};
 
-use super::row::Operation;
+use super::row::{InstanceRow, Operation};
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::reason;
@@ -14,7 +14,7 @@ use crate::state::State;
 use crate::state::describe::{check_reason, not_found};
 use crate::state::journal::Draft;
 use crate::state::recovery::record_of;
-use crate::state::version::PROBLEMS_LEVEL;
+use crate::state::version::{EVIDENCE_LEVEL, PROBLEMS_LEVEL};
 use crate::time::WallMs;
 
 /// Beyond this number the oldest loss is forgotten. The audit chain keeps each one.
@@ -38,6 +38,29 @@ pub struct Aftermath {
     /// The bound of a loss that no operator has acknowledged.
     #[n(4)]
     pub loss: Option<Loss>,
+    /// Where the old primary of a waived fence may still run. `None` below [`EVIDENCE_LEVEL`].
+    #[n(5)]
+    pub disk: Option<OldPrimaryDisk>,
+}
+
+/// The disk of an old primary whose end was not proved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum OldPrimaryDisk {
+    /// The disk that the log had recorded for the instance at the grant.
+    #[n(0)]
+    Known(#[n(0)] u64),
+    /// A copy had taken the instance's name before the grant (B3b).
+    #[n(1)]
+    Unknown,
+}
+
+impl Aftermath {
+    /// Whether the agent of `row` runs where the old primary ran. A new host or a copy of the volume reports
+    /// under the same name, and knows nothing about the original, which may still take writes.
+    pub fn is_at_old_primary(&self, row: &InstanceRow) -> bool {
+        row.quarantined.is_none()
+            && self.disk.is_none_or(|disk| disk == OldPrimaryDisk::Known(row.disk))
+    }
 }
 
 /// The parts of an [`Aftermath`] that end.
@@ -69,12 +92,18 @@ pub(super) fn open(draft: &mut Draft<'_>, name: &ServiceName, id: Revision, row:
     if waived_by.is_none() && loss.is_none() {
         return;
     }
+    let old_primary = draft.rows().roles().get(name).and_then(|role| role.instances.get(&from));
+    let disk = match old_primary {
+        _ if waived_by.is_none() || draft.level() < EVIDENCE_LEVEL => None,
+        Some(instance) if instance.doubt.is_none() => Some(OldPrimaryDisk::Known(instance.disk)),
+        _ => Some(OldPrimaryDisk::Unknown),
+    };
     let mut record = record_of(draft, name);
     let all = record.aftermath.get_or_insert_default();
     if all.len() >= MAX_OPEN {
         all.remove(all.iter().position(|it| it.waived_by.is_none()).unwrap_or(0));
     }
-    all.push(Aftermath { operation: id, from, at: draft.at, waived_by, loss });
+    all.push(Aftermath { operation: id, from, at: draft.at, waived_by, loss, disk });
     draft.set_record(name, Some(record));
 }
 

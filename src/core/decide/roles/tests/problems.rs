@@ -3,21 +3,22 @@
 use regent_formats::Format;
 
 use super::bench::*;
+use super::drills::Site;
 use super::regions::over_regions;
 use super::summaries::Watched;
 use crate::alert::{AlertKind, AlertSeverity, Message, Symptom};
 use crate::authz::Principal;
-use crate::command::{AlertCommand, Command, ServiceCommand};
+use crate::command::{AlertCommand, ClusterCommand, Command, ServiceCommand};
 use crate::decide::forecast::NextFailover;
 use crate::decide::roles::View;
 use crate::decide::summary::{Code, ServiceSummary, Severity};
 use crate::lease::skew::SkewVerdict;
 use crate::reply::Reply;
 use crate::role::condition::{Condition, ConditionKind};
-use crate::role::observe::Probe;
-use crate::role::{FenceKind, Proof};
+use crate::role::observe::{Discarded, Probe};
+use crate::role::{FenceKind, Loss, Lsn, Proof};
 use crate::spec::{Mode, SyncScope};
-use crate::state::role::aftermath::Closed;
+use crate::state::role::aftermath::{Aftermath, Closed, OldPrimaryDisk};
 use crate::state::role::question::Say;
 use crate::state::windows::WindowKind;
 use crate::state::{State, version};
@@ -92,6 +93,90 @@ fn a_waived_fence_and_lost_commits_stay_critical_until_each_is_acknowledged() {
     acknowledge(&mut it.bench, true);
     let found = it.after(200);
     assert!(open(&found).is_empty() && listed(&found).contains(&"ok failed_over".to_owned()));
+}
+
+fn is_fence_waived(bench: &Bench) -> bool {
+    bench.state.aftermath(&service()).iter().any(|it| it.waived_by.is_some())
+}
+
+/// A service in lease mode whose primary `a` is cut off, and was replaced without proof of its end.
+fn after_a_waiver() -> Site {
+    let mut site = Site::new(spec(Mode::Lease));
+    site.bench.cut(&["a"], true, 30_000);
+    assert_eq!(site.bench.vote("bob", Say::YesUnproven), "");
+    site.run(3_000);
+    assert!(is_fence_waived(&site.bench), "{:#?}", site.bench.lines);
+    site
+}
+
+#[test]
+fn a_waived_fence_ends_by_a_report_of_the_old_primary_and_not_of_its_replacement() {
+    for is_replaced in [false, true] {
+        let mut site = after_a_waiver();
+        if is_replaced {
+            site.bench.start("a", 11);
+        }
+        site.bench.cut(&["a"], false, 0);
+        site.run(5_000);
+        assert_eq!((site.bench.streaming().len(), is_fence_waived(&site.bench)), (2, is_replaced));
+    }
+}
+
+#[test]
+fn a_copy_of_the_old_primary_does_not_prove_that_its_original_has_stopped() {
+    let mut site = Site::new(spec(Mode::Quorum));
+    site.bench = Bench::admitted(spec(Mode::Quorum), None);
+    let to = version::EVIDENCE_LEVEL;
+    site.bench.apply(Command::Cluster(ClusterCommand::RaiseFeatureLevel { to }));
+    assert_eq!(site.bench.vote("bob", Say::YesUnproven), "");
+    site.run(10_000);
+    assert_eq!((site.bench.streaming(), is_fence_waived(&site.bench)), (vec!["a", "c"], true));
+}
+
+#[test]
+fn a_loss_is_ruled_out_only_by_a_complete_count_on_the_old_primary() {
+    for (who, is_partial, stays) in [("a", false, false), ("a", true, true), ("c", false, true)] {
+        let mut site = after_a_waiver();
+        site.bench.cut(&["a"], false, 3_000);
+        let timeline = site.bench.role().promoted.unwrap().timeline;
+        let (fork, kept_in) = (Lsn(100), String::new());
+        let discarded = Discarded { fork, timeline, count: 0, is_partial, kept_in };
+        site.bench.says(who, |seen| seen.discarded = Some(discarded));
+        site.run(1_000);
+        let state = &site.bench.state;
+        let is_open = state.aftermath(&service()).iter().any(|it| it.loss.is_some());
+        assert_eq!((state.measured_losses(&service()).len(), is_open), (1, stays), "{who}");
+    }
+}
+
+#[test]
+fn formats_of_the_disks_of_old_primaries_are_read_and_written_as_each_release_did() {
+    let decode = |bytes: &[u8]| minicbor::decode(bytes).map_err(|why| why.to_string());
+    let encode = |it: &Aftermath| minicbor::to_vec(it).unwrap();
+    let waived = after_a_waiver().bench.state.aftermath(&service())[0].clone();
+    let of_copy = Aftermath { disk: Some(OldPrimaryDisk::Unknown), ..waived.clone() };
+    Format::new(env!("CARGO_MANIFEST_DIR"), "aftermath", &encode, &decode)
+        .check_cases(vec![("known-disk", waived), ("unknown-disk", of_copy)]);
+}
+
+#[test]
+fn an_approval_request_names_the_loss_of_a_running_primary_before_the_likely_one() {
+    let mut bench = Bench::established(spec(Mode::Lease));
+    bench.cut(&["a"], true, 30_000);
+    let question = bench.asked().question.to_string();
+    assert!(question.contains("? If the old primary still runs, all its commits"), "{question}");
+    assert_eq!(bench.asked().loss.ms, None);
+}
+
+#[test]
+fn a_failover_after_commits_that_skipped_the_standbys_has_an_unknown_loss() {
+    let mut it = Watched::new(Bench::established(spec(Mode::Quorum)));
+    it.bench.says("a", |seen| seen.tampered = "synchronous_commit is off".into());
+    let forecast = next_failover(&it.bench);
+    it.bench.cut(&["a"], true, 3_000);
+    assert_eq!((it.bench.holder(), it.bench.operation().loss), ("b", Loss::default()));
+    assert!(listed(&it.after(200)).contains(&"critical commits_lost".to_owned()));
+    assert!(forecast.ends_with("the loss has no known bound."), "{forecast}");
 }
 
 #[test]
