@@ -4,6 +4,7 @@
 
 #![cfg(test)]
 
+mod assurances;
 mod circles;
 mod commands;
 mod config;
