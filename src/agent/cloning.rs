@@ -38,7 +38,8 @@ impl Tools {
         let standbys = near.iter().skip(self.input.failure_count as usize / 3 % (near.len() + 1));
         let standbys = standbys
             .filter_map(|it| Some((it.as_str(), CloneSource::Standby(self.source(it).ok()?))));
-        [("the archive", CloneSource::Archive)].into_iter().chain(standbys).collect()
+        let archive = CloneSource::Archive { newer_than: self.backups_suspect_until };
+        [("the archive", archive)].into_iter().chain(standbys).collect()
     }
 
     async fn clone_any(
@@ -50,16 +51,17 @@ impl Tools {
         let note = |copied| progress.lock().note(copied, Instant::now());
         let begin = |name: &str| *progress.lock() = Progress::of(name, Instant::now());
         let declared = self.declared_source().await;
-        if let Some((name, source)) =
-            declared.or(self.is_outside(name).then(|| (name, primary.clone())))
-        {
+        if self.is_outside(name) {
+            let (name, source) = declared.unwrap_or((name, primary.clone()));
             begin(name.as_str());
             if source != primary {
                 engine.leave_fork(&primary).await?;
             }
             return engine.clone_from(&source, discard, &note).await.map(Some);
         }
-        let mut sources = self.sparing_sources();
+        let declared =
+            declared.map(|(name, source)| (name.as_str(), CloneSource::Declared(source)));
+        let mut sources: Vec<_> = declared.into_iter().chain(self.sparing_sources()).collect();
         sources.push((name.as_str(), CloneSource::Primary));
         for (name, from) in sources {
             begin(name);

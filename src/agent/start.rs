@@ -247,6 +247,7 @@ async fn assemble(
             discard: false,
             clone_sources: Vec::new(),
             near_sources: None,
+            backups_suspect_until: None,
             reports,
             log,
             data_dir: postgres.data_dir.clone(),

@@ -84,6 +84,8 @@ pub struct Tools {
     pub clone_sources: Vec<InstanceName>,
     /// The other standbys to clone; `None`: instances differ, so only the primary has the right data.
     pub near_sources: Option<Vec<InstanceName>>,
+    /// No clone uses a backup that ended at this time or earlier.
+    pub backups_suspect_until: Option<regent_core::time::WallMs>,
     /// Where progress is reported.
     pub reports: mpsc::UnboundedSender<Report>,
     /// What PostgreSQL writes to its own log.

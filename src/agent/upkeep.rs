@@ -12,7 +12,7 @@ use regent_core::verify::VerifyOrder;
 use regent_engine::{Against, DeclaredSettings, OutsideSource, Source};
 use tokio::sync::watch;
 
-use crate::cutover::Situation;
+use crate::cutover::{Situation, differences};
 use crate::roster;
 use crate::server::Managed;
 use crate::site::Duty;
@@ -87,6 +87,7 @@ impl Managed {
         tools.discard = matches!(told.work, Some((_, WorkKind::Reinit { discard: true })));
         tools.clone_sources = told.clone_sources(me).to_vec();
         tools.near_sources = (!told.has_differences).then(|| told.near_sources(me));
+        tools.backups_suspect_until = told.backups_suspect_until;
         let may_lead = told.declared(me).is_none_or(|one| one.electable());
         tools.engine.keep_delay(!told.counts(me) && !may_lead);
         let settings = told.settings.clone().unwrap_or_default();
@@ -168,6 +169,7 @@ impl Managed {
                 Goal::Restore { delayed: Some(name), .. } => self.tools.source(name).ok(),
                 _ => None,
             }),
+            differences: machine.instruction().map(differences).unwrap_or_default(),
             halted: machine.halted(),
             serves_as: (local.serves() || local.streams()).then_some(local.run()),
         }

@@ -31,9 +31,9 @@ mod scarce;
 
 pub use answer::Answer;
 pub use capability::{
-    Against, ArchiveSurvey, Archiver, Built, CloneOrder, CloneSource, Database, Followers, Gates,
-    Lane, Ping, Probes, Progress, Pulse, Rebuilds, Served, Settings, SiteError, SiteSession, Sites,
-    Slots, StageError, Stager, Verified, Verifier,
+    Against, ArchiveSurvey, Archiver, Built, CloneOrder, CloneSource, Database, Differences,
+    Followers, Gates, Lane, Ping, Probes, Progress, Pulse, Rebuilds, Served, Settings, SiteError,
+    SiteSession, Sites, Slots, StageError, Stager, Verified, Verifier,
 };
 pub use checks::{Demand, Health, PeerFault, Pending, Replay, Review, list as demands_text};
 /// The name of [`ServerProcess`] in earlier releases.

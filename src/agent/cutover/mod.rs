@@ -8,10 +8,11 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use regent_core::agent::Halt;
 use regent_core::agent::machine::Event;
+use regent_core::agent::messages::Instruction;
 use regent_core::cutover::{CutoverOrder, Said, Stage};
 use regent_core::id::Revision;
 use regent_core::role::observe::Run;
-use regent_engine::Source;
+use regent_engine::{Differences, Source};
 use tokio::sync::watch;
 
 use crate::start_error::StartError;
@@ -27,10 +28,20 @@ pub(crate) struct Situation {
     pub delayed: Option<Source>,
     /// The builder's own server, unless this instance is the builder.
     pub builders_server: Option<Source>,
+    /// What verifications have found.
+    pub differences: Differences,
     /// The halt that is in force.
     pub halted: Halt,
     /// What the instance's server is, if it serves or streams.
     pub serves_as: Option<Run>,
+}
+
+/// What an instruction says about the findings of verifications.
+pub(crate) fn differences(told: &Instruction) -> Differences {
+    Differences {
+        are_known: told.has_differences,
+        backups_suspect_until: told.backups_suspect_until,
+    }
 }
 
 /// What the worker has to say.

@@ -204,6 +204,7 @@ impl Worker {
         if matches!(order.stage, Stage::Check | Stage::Copy) {
             reach_builder(order, now).await?;
         }
+        staging.note_differences(now.differences);
         match order.stage {
             Stage::Check => notes = staging.check(order, now.delayed.as_ref()).await?,
             Stage::Build if order.goal == Goal::Discard => staging.discard_kept().await?,

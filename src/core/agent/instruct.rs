@@ -23,7 +23,7 @@ use crate::state::service::Service;
 use crate::state::upkeep::Upkeep;
 use crate::state::verification::Verifications;
 use crate::state::version::{ANNEX_LEVEL, PERMITS_LEVEL, RARE_LEVEL, RELAYS_LEVEL, REST_LEVEL};
-use crate::time::Micros;
+use crate::time::{Micros, WallMs};
 use crate::timing::{Timing, TtlAsk};
 use crate::verify::VerifyOrder;
 
@@ -164,6 +164,7 @@ pub fn instruction(
         lineage: annex.as_ref().and_then(|it| it.lineage.clone()).unwrap_or_default(),
         relays: relays(rows, &service.spec, role),
         has_differences: rows.verifications.iter().any(|(_, row)| !row.known.is_empty()),
+        backups_suspect_until: backups_suspect_until(rows),
         at: rows.at,
         directive: row.directive.clone(),
         epoch: role.epoch,
@@ -273,6 +274,10 @@ fn verify_order(rows: &Rows, service: &ServiceName, role: &ServiceRole) -> Optio
         own_parameters,
         other_site,
     })
+}
+
+fn backups_suspect_until(rows: &Rows) -> Option<WallMs> {
+    rows.verifications.iter().filter_map(|(_, row)| row.backups_suspect_until()).max()
 }
 
 /// The sentence of the condition `data_differs`. The primaries of both sites show the differences of a pair.

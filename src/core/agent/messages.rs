@@ -10,6 +10,7 @@ use crate::role::outside::OutsideOrder;
 use crate::role::{AgentStart, Directive, Lsn, Order, Receipt, StopInstant, SyncSet, WorkKind};
 use crate::site::{SiteOrder, SiteReport};
 use crate::spec::{Follow, InstanceSpec, Parameters, ServiceSpec};
+use crate::time::WallMs;
 use crate::verify::{VerifyOrder, VerifyReport};
 
 /// The number under which a `hello` is answered.
@@ -123,6 +124,9 @@ pub struct Instruction {
     pub relays: BTreeMap<InstanceName, InstanceName>,
     /// A verification has found instances that differ, so a clone copies the primary itself.
     pub has_differences: bool,
+    /// A backup that ended at this time or earlier may contain a difference that has been repaired since, so
+    /// no clone uses it.
+    pub backups_suspect_until: Option<WallMs>,
 }
 
 /// What an agent is told of the settings.
@@ -164,13 +168,14 @@ impl Instruction {
 
     /// The standbys that `me` may clone. A clone of a standby may lack commits that `me` alone has
     /// acknowledged, so a member of the sync set clones the primary. So does an instance that may be a
-    /// witness.
+    /// witness, and every instance while a verification knows of a difference.
     pub fn clone_sources(&self, me: &InstanceName) -> &[InstanceName] {
         let policy = &self.spec.policy;
         let may_witness = (policy.holds_by_witnesses() || policy.placement.hard_rpo_ms().is_some())
             && self.declared(me).is_some_and(|one| self.spec.may_lead(one));
-        let settings =
-            self.settings.as_ref().filter(|_| self.covered && !self.counts(me) && !may_witness);
+        let may_clone_standby =
+            self.covered && !self.counts(me) && !may_witness && !self.has_differences;
+        let settings = self.settings.as_ref().filter(|_| may_clone_standby);
         settings.map_or(&[], |settings| &settings.clone_sources)
     }
 

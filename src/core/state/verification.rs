@@ -2,7 +2,8 @@
 //! known.
 //!
 //! A difference stays known until a later verification has found its place equal. So an aborted run, or one
-//! that cannot reach the standby, never hides a difference.
+//! that cannot reach the standby, never hides a difference. The table also records when the last difference
+//! ended, because an older backup may still contain it.
 
 use std::sync::Arc;
 
@@ -14,7 +15,7 @@ use super::describe::{check_reason, clip, clipped, invalid, not_found};
 use super::journal::Draft;
 use super::role;
 use super::tables::Tables;
-use super::version::{RULED_OUT_LEVEL, VERIFY_LEVEL};
+use super::version::{EVIDENCE_LEVEL, RULED_OUT_LEVEL, VERIFY_LEVEL};
 use crate::command::VerifyCommand;
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
@@ -64,6 +65,21 @@ pub struct Verification {
     /// The second site of a pair.
     #[n(11)]
     pub other_site: Option<ServiceName>,
+    /// When the last difference ended. `None`: the row was written below feature level 20, which does not
+    /// record that.
+    #[n(12)]
+    pub last_repair: Option<LastRepair>,
+}
+
+/// When verifications last stopped knowing of any difference.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Encode, Decode)]
+pub enum LastRepair {
+    /// No difference has ended so far.
+    #[n(0)]
+    Never,
+    /// The last difference ended at this time, or earlier.
+    #[n(1)]
+    At(#[n(0)] WallMs),
 }
 
 /// The end of a verification.
@@ -78,6 +94,16 @@ pub enum Ending {
 }
 
 impl Verification {
+    /// A backup that ended at this time or earlier may contain a difference that has been repaired since.
+    /// If the row does not record repairs, any verification so far may have ended a difference.
+    pub fn backups_suspect_until(&self) -> Option<WallMs> {
+        match self.last_repair {
+            Some(LastRepair::Never) => None,
+            Some(LastRepair::At(at)) => Some(at),
+            None => Some(self.end.as_ref().map_or(self.at, |(_, at)| *at)),
+        }
+    }
+
     /// The command or the step that mends a difference.
     pub fn repair(&self, subject: &ServiceName, difference: &Difference) -> Reason {
         let (service, at) = (subject, &difference.at);
@@ -211,7 +237,11 @@ fn begin(
     check_reason("reason", &reason, MAX_TEXT_BYTES)?;
     let (site, runner, epoch) = runner(draft.rows(), subject)?;
     role::active(draft, &site)?;
-    let known = draft.rows().verifications().get(subject).map(|was| was.known.clone());
+    let previous = draft.rows().verifications().get(subject);
+    let known = previous.map(|was| was.known.clone());
+    let repaired_at = previous.and_then(|was| was.backups_suspect_until());
+    let last_repair = (draft.rows().cluster().feature_level >= EVIDENCE_LEVEL)
+        .then(|| repaired_at.map_or(LastRepair::Never, LastRepair::At));
     draft.note("verify.begun", subject.as_str(), &reason, reason!(verifies, instance = runner));
     let row = Verification {
         id: draft.revision,
@@ -226,6 +256,7 @@ fn begin(
         end: None,
         known: known.unwrap_or_default(),
         other_site: draft.rows().pairs().get(subject).map(|pair| pair.spec.sites[1].clone()),
+        last_repair,
     };
     draft.set_verification(subject, Some(row));
     Ok(Reply::Done { revision: draft.revision })
@@ -276,10 +307,15 @@ fn report(
                 RULED_OUT_LEVEL.. => findings.rules_out(old, row.effort, source),
                 _ => findings.covers(old, row.effort),
             };
+            let had_differences = !row.known.is_empty();
             row.known.retain(|old| is_new(old) && !has_ended(old));
             row.known.extend(findings.differences.iter().cloned());
             row.known.sort_by_key(|it| it.aspect);
             row.known.truncate(MAX_LISTED);
+            let records_repairs = draft.rows().cluster().feature_level >= EVIDENCE_LEVEL;
+            if records_repairs && had_differences && row.known.is_empty() {
+                row.last_repair = Some(LastRepair::At(draft.at));
+            }
             end(draft, subject, row, Ending::Finished(findings))
         }
     })

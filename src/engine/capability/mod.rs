@@ -18,7 +18,7 @@ pub use self::rebuilds::{CloneOrder, CloneSource, Rebuilds};
 pub use self::settings::Settings;
 pub use self::sites::{Gates, Lane, Pulse, SiteError, SiteSession, Sites};
 pub use self::slots::Slots;
-pub use self::stager::{Built, Progress, StageError, Stager};
+pub use self::stager::{Built, Differences, Progress, StageError, Stager};
 pub use self::verifier::{Against, Verified, Verifier};
 use crate::engine::Engine;
 

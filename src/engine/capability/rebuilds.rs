@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use regent_core::role::observe::Discarded;
+use regent_core::time::WallMs;
 
 use crate::engine::ServerProcess;
 use crate::error::{ChangeError, DiskError, RebuildError, SqlError};
@@ -15,7 +16,12 @@ use crate::orders::{Secrets, Source, Upstream};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CloneSource {
     /// The newest backup, and the archived WAL after it.
-    Archive,
+    Archive {
+        /// The backup must have ended after this time.
+        newer_than: Option<WallMs>,
+    },
+    /// A base backup of a standby with `clone_source = true`. It need not have all of the primary's WAL.
+    Declared(Source),
     /// A base backup of this standby.
     Standby(Source),
     /// A base backup of the primary.
@@ -120,7 +126,8 @@ pub trait Rebuilds: Send + Sync {
     ) -> Result<GenerationId, RebuildError>;
 
     /// As [`Self::clone_from`], for an instance that is down. The clone has all WAL that the primary had at
-    /// this call, whatever its source (D21). `None`: this source cannot give such a clone now.
+    /// this call, unless its source is a declared one (D21). `None`: this source cannot give such a clone
+    /// now.
     ///
     /// # Errors
     /// As [`Self::clone_from`]. The next call continues a clone from the archive.
@@ -129,11 +136,15 @@ pub trait Rebuilds: Send + Sync {
         order: &CloneOrder,
         progress: &(dyn Fn(Copied) + Sync),
     ) -> Result<Option<GenerationId>, RebuildError> {
-        match order.from {
+        match &order.from {
+            CloneSource::Declared(source) => {
+                self.leave_fork(&order.primary).await?;
+                self.clone_from(source, order.discard, progress).await.map(Some)
+            }
             CloneSource::Primary => {
                 self.clone_from(&order.primary, order.discard, progress).await.map(Some)
             }
-            CloneSource::Archive | CloneSource::Standby(_) => Ok(None),
+            CloneSource::Archive { .. } | CloneSource::Standby(_) => Ok(None),
         }
     }
 

@@ -2,6 +2,7 @@
 
 use async_trait::async_trait;
 use regent_core::cutover::{CutoverOrder, Staged};
+use regent_core::time::WallMs;
 
 use crate::error::{DiskError, RebuildError, SqlError};
 use crate::orders::Source;
@@ -29,9 +30,21 @@ pub type Progress<'p> = &'p (dyn Fn(String) + Sync);
 /// What a stage has made: notes for people, and the copy for the other agents.
 pub type Built = (Vec<String>, Staged);
 
+/// What verifications have found in the data of the service.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Differences {
+    /// Some instances are known to differ now.
+    pub are_known: bool,
+    /// A backup that ended at this time or earlier may contain a difference that has been repaired since.
+    pub backups_suspect_until: Option<WallMs>,
+}
+
 /// An instance's part in each stage of a cutover.
 #[async_trait]
 pub trait Stager: Send + Sync {
+    /// Records what verifications have found, for the stages that follow.
+    fn note_differences(&mut self, differences: Differences);
+
     /// Returns the plan, if this is the builder.
     ///
     /// # Errors

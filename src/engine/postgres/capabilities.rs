@@ -170,7 +170,12 @@ impl Rebuilds for Postgres {
         progress: &(dyn Fn(Copied) + Sync),
     ) -> Result<Option<GenerationId>, RebuildError> {
         match &order.from {
-            CloneSource::Archive => self.clone_archive(order, progress).await,
+            CloneSource::Archive { newer_than } => {
+                self.clone_archive(order, *newer_than, progress).await
+            }
+            CloneSource::Declared(standby) => {
+                basebackup::of_declared(self, order, standby, progress).await
+            }
             CloneSource::Standby(standby) => {
                 basebackup::of_standby(self, order, standby, progress).await
             }

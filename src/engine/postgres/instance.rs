@@ -55,6 +55,8 @@ pub struct Postgres {
     /// What the last rewind has counted, and when.
     pub(crate) discarded: parking_lot::Mutex<Option<(Discarded, Instant)>>,
     pub(crate) setbacks: parking_lot::Mutex<Setbacks>,
+    /// What was read of the archived segments before gaps.
+    pub(super) last_commits: Mutex<super::archive::window::LastCommits>,
 }
 
 impl Postgres {
@@ -89,6 +91,7 @@ impl Postgres {
             told_names: Mutex::default(),
             discarded: parking_lot::Mutex::default(),
             setbacks: parking_lot::Mutex::default(),
+            last_commits: Mutex::default(),
         })
     }
 

@@ -41,6 +41,7 @@ mod replication;
 pub mod site;
 pub mod staging;
 mod task;
+mod times;
 mod wal;
 
 pub use crate::capability::Served;

@@ -10,6 +10,7 @@ use regent_core::role::observe::Observation;
 use regent_core::role::outside::OutsideOrder;
 use regent_core::role::{AgentStart, HolderInstant, MachineBoot, Proof, StopInstant};
 use regent_core::site::{SiteOrder, SiteReport};
+use regent_core::time::WallMs;
 use tonic::{Code, Status};
 
 use super::Invalid;
@@ -343,6 +344,7 @@ pub fn instruction_out(told: &Instruction, node: u64) -> v1::CoordinatorMessage 
             .map(|(standby, relay)| (standby.to_string(), relay.to_string()))
             .collect(),
         has_differences: told.has_differences,
+        backups_suspect_until_ms: told.backups_suspect_until.map(|at| at.0),
         prepares_standbys: told.cutover.as_ref().is_some_and(|it| it.prepares_standbys),
         restore_backup: told.cutover.as_ref().and_then(|it| it.backup.clone()).unwrap_or_default(),
         verify: told.verify.as_ref().map(verify::order_out),
@@ -450,6 +452,7 @@ fn instruction_in(told: v1::Instruction) -> Result<Instruction, Invalid> {
         compares_rarely: told.compares_rarely,
         relays: relays_in(&told.relays)?,
         has_differences: told.has_differences,
+        backups_suspect_until: told.backups_suspect_until_ms.map(WallMs),
         lineage: Lineage(told.lineage.into_iter().map(branch_in).collect()),
         is_rpo_lifted: told.rpo_lifted,
         is_kept_down: told.kept_down,

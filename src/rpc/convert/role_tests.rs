@@ -358,6 +358,7 @@ fn from_coordinator() -> impl Strategy<Value = FromCoordinator> {
             compares_rarely: flags[3],
             relays: [("pg3".parse().unwrap(), "pg2".parse().unwrap())].into(),
             has_differences: flags[2],
+            backups_suspect_until: flags[1].then_some(regent_core::time::WallMs(7)),
             lineage: Default::default(),
             rest_ms: 580 * u64::from(flags[0]),
             fault: flags[3].then_some((

@@ -1,7 +1,7 @@
 //! Verifications for the wire.
 
 use regent_core::id::{Revision, ServiceName};
-use regent_core::state::verification::{Ending, Verification};
+use regent_core::state::verification::{Ending, LastRepair, Verification};
 use regent_core::verify::{
     Aspect, Difference, Effort, Findings, Headway, MAX_LISTED, MAX_WORDS_BYTES, Omission,
     VerifyOrder, VerifyReport,
@@ -186,6 +186,8 @@ pub fn verification_out(subject: &ServiceName, row: &Verification, keys: Keys) -
         ended_ms: row.end.as_ref().map_or(0, |(_, at)| at.0),
         findings,
         earlier: row.known.iter().filter(is_earlier).map(with_repair).collect(),
+        confirms_repair: found.is_some()
+            && row.last_repair == row.end.as_ref().map(|(_, at)| LastRepair::At(*at)),
     }
 }
 

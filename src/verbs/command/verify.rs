@@ -19,6 +19,8 @@ use crate::render::text;
 const LOOK: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(250)];
 /// The command ends when no node has answered for this long. The verification goes on without it.
 const NODES_AWAY: Duration = Duration::from_secs(60);
+const NEW_BACKUP: &str = "the earlier differences are repaired, but existing backups may still contain \
+    them: take a new backup, with `regent agent backup` on the primary's host";
 
 /// Options of `verify`.
 #[derive(Debug, clap::Args)]
@@ -89,7 +91,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
                 .hint("remove the causes that the report names, and verify again"))
         }
         _ => Err(CliError::refused(format!("the copies of {service} differ"))
-            .hint("repair them as the report says, and verify again")),
+            .hint("repair them as the report says, verify again, and then take a new backup")),
     }
 }
 
@@ -164,6 +166,7 @@ fn as_json(service: &str, it: &v1::Verification) -> Value {
         "left_out_count": found.omission_count,
         "left_out": found.omissions.iter().map(omission).collect::<Vec<_>>(),
         "delayed": found.delayed, "earlier_differences": differences(&it.earlier),
+        "confirms_repair": it.confirms_repair,
     })
 }
 
@@ -209,6 +212,9 @@ fn as_text(service: &str, it: &v1::Verification, no_keys: Option<&str>) -> Strin
     if found.busy_row_count > 0 {
         let count = found.busy_row_count;
         lines.push(format!("{count} rows changed during each attempt, and were not compared"));
+    }
+    if it.confirms_repair {
+        lines.push(NEW_BACKUP.to_owned());
     }
     lines.join("\n")
 }

@@ -98,7 +98,7 @@ async fn flush(site: &Site, primary: usize, standby: usize) {
 }
 
 /// The standby's disk loses the writes of `change` to these relations.
-async fn lose_writes(
+pub async fn lose_writes(
     site: &mut Site,
     (primary, standby): (usize, usize),
     relations: &[&str],

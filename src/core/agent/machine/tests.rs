@@ -62,6 +62,7 @@ fn told(revision: u64, order: Order) -> Box<Instruction> {
         compares_rarely: false,
         relays: Default::default(),
         has_differences: false,
+        backups_suspect_until: None,
         lineage: Default::default(),
         verify: None,
         differs: None,

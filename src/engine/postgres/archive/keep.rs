@@ -223,7 +223,7 @@ impl Postgres {
         if listed.contains(&live.system) && known.insert(live.system) {
             self.record_systems(&archive.service, &known).await.map_err(unasked)?;
         }
-        let coverage = catalog.coverage(&live, due);
+        let coverage = self.read_coverage(&catalog, &live, due).await?;
         let is_whole = catalog.unreadable.is_empty();
         // The first backup of a new service is the operator's to schedule.
         let expects_backup = !catalog.backups.is_empty()

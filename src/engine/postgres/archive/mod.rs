@@ -14,7 +14,9 @@ pub(super) mod route;
 mod survey;
 #[cfg(test)]
 mod tests;
-mod window;
+pub(super) mod window;
+#[cfg(test)]
+mod window_tests;
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;

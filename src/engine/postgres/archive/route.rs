@@ -4,6 +4,7 @@
 //! names the backup.
 
 use std::cmp::Reverse;
+use std::ops::RangeInclusive;
 
 use regent_core::calendar::utc;
 use regent_core::cutover::History;
@@ -37,8 +38,11 @@ pub(in crate::postgres) struct Route {
     pub segment_bytes: u64,
     /// The first segment to replay, and the last one of the archive that the moment can need.
     pub segments: (u64, u64),
-    /// The last segment that the archive has of this line.
+    /// The last segment that the archive has of this line; with `may_end_with_backup`, before its next gap.
     pub last_archived: u64,
+    /// The target is the end of the backup, and the WAL may end before the next commit. The restore then
+    /// takes all WAL that continues the backup.
+    pub may_end_with_backup: bool,
     /// The highest timeline that the archive has of this system.
     pub newest_timeline: u32,
     /// Why it follows this history, if there was a choice.
@@ -58,9 +62,46 @@ impl Route {
     }
 }
 
+impl Backup {
+    /// The first and the last segment that the backup needs in order to become consistent.
+    pub(super) fn segments(&self, segment_bytes: u64) -> (u64, u64) {
+        (self.start.0 / segment_bytes, self.stop.0.saturating_sub(1) / segment_bytes)
+    }
+
+    /// Why no restore can use this backup, whatever WAL the archive has.
+    pub(super) fn obstacle(&self) -> Option<String> {
+        (self.space_count > 0).then(|| {
+            format!(
+                "backup {} has tablespaces, which Regent cannot restore: use the backup program directly",
+                self.id
+            )
+        })
+    }
+}
+
 impl Catalog {
+    /// The last segment that the archive has of a line.
+    pub(super) fn last_archived(&self, (system, line, size): (u64, &Line, u64)) -> Option<u64> {
+        let names = self.segments.keys().filter(|(of, _)| *of == system).map(|(_, name)| name);
+        let on_line =
+            |name: &String| segment_of(name, size).filter(|it| line.file_of(*it, size) == *name);
+        names.filter_map(on_line).max()
+    }
+
+    /// The first of these segments that was archived after `to`. A restore to `to` needs the WAL up to that
+    /// segment. The segment may still end before `to`, so recovery has the last word.
+    pub(super) fn first_archived_after(
+        &self,
+        (system, line, size): (u64, &Line, u64),
+        mut numbers: RangeInclusive<u64>,
+        to: WallMs,
+    ) -> Option<u64> {
+        numbers
+            .find(|it| self.archived_at(system, &line.file_of(*it, size)).is_some_and(|at| at > to))
+    }
+
     /// The way from the newest clean backup to a primary on `line`, whose own WAL begins at the segment
-    /// `oldest`.
+    /// `oldest`. The backup must have ended after `newer_than`.
     ///
     /// # Errors
     /// Why a base backup is the better clone.
@@ -69,11 +110,19 @@ impl Catalog {
         (system, line): (u64, Line),
         segment_bytes: u64,
         oldest: u64,
+        newer_than: Option<WallMs>,
     ) -> Result<Route, String> {
         let clean =
             self.backups.iter().filter(|it| it.damage.is_none() && it.leads_to(system, &line));
         let backup =
             clean.max_by_key(|it| it.start).ok_or("no clean backup leads to the primary")?;
+        if let Some(repair) = newer_than.filter(|repair| backup.ended <= *repair) {
+            return Err(format!(
+                "backup {} may contain a difference that was repaired before {}; take a new backup",
+                backup.id,
+                utc(repair)
+            ));
+        }
         let first = backup.start.0 / segment_bytes;
         let count = (first..)
             .take_while(|it| self.has(system, &line.file_of(*it, segment_bytes)))
@@ -100,6 +149,7 @@ impl Catalog {
             segment_bytes,
             segments: (first, last_archived),
             last_archived,
+            may_end_with_backup: false,
             why: None,
             caveats: Vec::new(),
         })
@@ -120,7 +170,12 @@ impl Catalog {
             self.has_backup(wanted.to).map_err(|why| vec![why])?;
             let (branch, why) = match wanted.history {
                 Some(history) => (histories::named(&all, history).map_err(|why| vec![why])?, None),
-                None => histories::choose(&all, &self.backups, wanted.to, reader).await?,
+                None => match histories::choose(&all, &self.backups, wanted.to, reader).await {
+                    Ok(chosen) => chosen,
+                    Err(question) => {
+                        (self.line_of_lone_backup(&all, wanted, live).ok_or(question)?, None)
+                    }
+                },
             };
             Ok(Route { why, ..self.along(branch, wanted, live)? })
         };
@@ -136,6 +191,20 @@ impl Catalog {
         }
         route.caveats.extend(self.caveats());
         Ok(route)
+    }
+
+    /// The history of this host's data, if the target is the end of one of its backups and no WAL follows
+    /// that backup. The WAL of such a backup may have no commit by which to choose a history.
+    fn line_of_lone_backup<'b>(
+        &self,
+        all: &'b [Branch],
+        wanted: Wanted<'_>,
+        live: Option<&Live>,
+    ) -> Option<&'b Branch> {
+        let own = all.iter().find(|it| it.is_live)?;
+        let route = self.along(own, wanted, live).ok()?;
+        let (_, stop) = route.backup.segments(route.segment_bytes);
+        (route.may_end_with_backup && route.last_archived == stop).then_some(own)
     }
 
     /// Fails if no backup is old enough for the moment.
@@ -184,10 +253,10 @@ impl Catalog {
                 )
             })?,
         };
-        let route = way(usable[at]).map_err(with_damage)?;
+        let mut route = way(usable[at]).map_err(with_damage)?;
         // A copied repository has the same ids.
         let older = usable[at..].iter().find(|it| it.damage.is_none() && it.id != route.backup.id);
-        let caveats = match wanted.backup {
+        let mut caveats = match wanted.backup {
             Some(_) => {
                 Vec::from_iter(route.backup.damage_text().map(|it| it + "; the copy will be too"))
             }
@@ -196,6 +265,7 @@ impl Catalog {
                 damaged.map(|it| it + "; an older one is used").collect()
             }
         };
+        caveats.append(&mut route.caveats);
         Ok(Route {
             next: older.filter(|it| way(it).is_ok()).map(|it| it.id.clone()),
             caveats,
@@ -222,27 +292,39 @@ impl Catalog {
         to: Option<WallMs>,
         live: Option<&Live>,
     ) -> Result<Route, String> {
+        backup.obstacle().map_or(Ok(()), Err)?;
         let (system, line) = (branch.system, branch.line.clone());
         let live = live.filter(|live| live.system == system);
         let size = backup.segment_bytes(live.map(|live| live.segment_bytes));
         let size = size.ok_or(format!("the positions of backup {} do not fit", backup.id))?;
         let archived = |number| self.archived_at(system, &line.file_of(number, size));
         let ours = self.segments.keys().filter(|(of, _)| *of == system);
-        let on_line =
-            |name: &String| segment_of(name, size).filter(|it| line.file_of(*it, size) == *name);
-        let (start, stop) = (backup.start.0 / size, backup.stop.0.saturating_sub(1) / size);
-        let last_archived = ours.clone().filter_map(|(_, name)| on_line(name)).fold(stop, u64::max);
-        // A segment that was archived after the moment may end before it, so recovery has the last word.
-        let is_beyond = |number| to.zip(archived(number)).is_some_and(|(to, at)| at > to);
-        let last =
-            (stop..=last_archived).find(|number| is_beyond(*number)).unwrap_or(last_archived);
-        let is_here = |name: &String| live.is_some_and(|live| live.files.contains(name));
-        let missing = (start..=last).filter(|number| archived(*number).is_none());
-        if let Some(name) = missing.map(|it| line.file_of(it, size)).find(|name| !is_here(name)) {
-            let id = &backup.id;
-            return Err(format!(
-                "the archive lacks the WAL segment {name}, which backup {id} needs"
-            ));
+        let (start, stop) = backup.segments(size);
+        let mut last_archived =
+            self.last_archived((system, &line, size)).map_or(stop, |last| last.max(stop));
+        let beyond = to.and_then(|to| {
+            self.first_archived_after((system, &line, size), stop..=last_archived, to)
+        });
+        let mut last = beyond.unwrap_or(last_archived);
+        let is_here =
+            |number| live.is_some_and(|live| live.files.contains(&line.file_of(number, size)));
+        let gap = (start..=last_archived).find(|it| archived(*it).is_none() && !is_here(*it));
+        let may_end_with_backup = to == Some(backup.ended) && gap.is_none_or(|gap| gap > stop);
+        let mut caveats = Vec::new();
+        match gap {
+            Some(gap) if may_end_with_backup => {
+                caveats.extend((gap <= last).then(|| {
+                    format!(
+                        "the WAL after backup {} is missing, so the restore ends with that backup",
+                        backup.id
+                    )
+                }));
+                (last, last_archived) = (last.min(gap - 1), gap - 1);
+            }
+            Some(gap) if gap <= last => {
+                return Err(lack(backup, &line.file_of(gap, size), gap > stop));
+            }
+            _ => {}
         }
         let timelines = ours.filter_map(|(_, name)| timeline_of(name));
         let histories = self.histories.keys().filter(|(of, _)| *of == system).map(|it| it.1);
@@ -254,8 +336,23 @@ impl Catalog {
             segment_bytes: size,
             segments: (start, last),
             last_archived,
+            may_end_with_backup,
             why: None,
-            caveats: Vec::new(),
+            caveats,
         })
+    }
+}
+
+/// The refusal for a missing segment. `is_later`: the backup itself does not need that segment.
+fn lack(backup: &Backup, segment: &str, is_later: bool) -> String {
+    let (id, ended) = (&backup.id, utc(backup.ended));
+    if is_later {
+        format!(
+            "the archive lacks the WAL segment {segment}, which lies between backup {id} and the target. \
+             `regent status` shows the restorable times, and the target time {ended} restores that \
+             backup to its own end"
+        )
+    } else {
+        format!("the archive lacks the WAL segment {segment}, which backup {id} needs")
     }
 }

@@ -8,8 +8,10 @@ use super::SHORT;
 use super::catalog::{Catalog, Live};
 use super::histories::{Branch, Mark, Reader, Time};
 use super::route::{Route, Wanted};
+use super::window::Coverage;
 use crate::error::DiskError;
 use crate::postgres::basebackup::layout;
+use crate::postgres::instance::Postgres;
 use crate::postgres::options::{Archive, Options};
 use crate::postgres::pgdata::durable;
 use crate::postgres::programs::{OLDEST, Programs};
@@ -46,6 +48,30 @@ impl Archive {
             read: HashMap::new(),
         };
         catalog.route(wanted, live, &mut survey).await.map_err(StageError::Refused)
+    }
+}
+
+impl Postgres {
+    /// [`Catalog::coverage`], with the ends of its windows read from the WAL.
+    pub(super) async fn read_coverage(
+        &self,
+        catalog: &Catalog,
+        live: &Live,
+        due: u64,
+    ) -> Result<Coverage, DiskError> {
+        let mut known = self.last_commits.lock().await;
+        let mut survey = Survey {
+            archive: self.archive()?,
+            options: &self.options,
+            catalog,
+            live: Some(live),
+            dir: self.options.state_dir.join("window"),
+            systems: HashMap::new(),
+            read: HashMap::new(),
+        };
+        let mut coverage = catalog.coverage(live, due);
+        catalog.read_ends(&mut coverage, live, (&mut survey, &mut known)).await;
+        Ok(coverage)
     }
 }
 

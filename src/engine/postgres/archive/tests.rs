@@ -9,7 +9,8 @@ use super::route::{Route, Wanted};
 
 /// Segments 2 to 4 of timeline 1, a failover in segment 5, and segments 5 and 6 of timeline 3. After the time
 /// of archiving, a line has the seconds of the segment's commits, and its stops.
-const FAILOVER: &str = "backup one 7 15 100 9000 0 000000010000000000000002 0/2000028 0/2000100
+pub(super) const FAILOVER: &str =
+    "backup one 7 15 100 9000 0 000000010000000000000002 0/2000028 0/2000100
 wal 7 000000010000000000000002 100 90
 wal 7 000000010000000000000003 200 110 190
 wal 7 000000010000000000000004 300 210 260 290
@@ -26,7 +27,7 @@ wal 7 000000040000000000000005 700 670 690";
 const BACK: &str = "wal 7 000000030000000000000007 900 stop 800 850";
 
 /// The WAL that the lines of a list describe.
-struct Listed<'l>(&'l str);
+pub(super) struct Listed<'l>(pub &'l str);
 
 #[async_trait]
 impl Reader for Listed<'_> {
@@ -42,13 +43,13 @@ impl Reader for Listed<'_> {
     }
 }
 
-fn catalog(text: &str) -> Catalog {
+pub(super) fn catalog(text: &str) -> Catalog {
     let mut catalog = Catalog::default();
     text.lines().for_each(|line| catalog.take(line).expect(line));
     catalog
 }
 
-fn find(text: &str, wanted: Wanted<'_>, live: Option<&Live>) -> Result<Route, String> {
+pub(super) fn find(text: &str, wanted: Wanted<'_>, live: Option<&Live>) -> Result<Route, String> {
     let found = futures::executor::block_on(catalog(text).route(wanted, live, &mut Listed(text)));
     found.map_err(|lines| lines.join("\n"))
 }
@@ -209,19 +210,24 @@ fn a_gap_ends_the_window_and_the_next_backup_begins_another() {
     let coverage = |list: &str, due| {
         let mut catalog = Catalog::default();
         list.lines().for_each(|line| catalog.take(line).expect("a line of the contract"));
-        let found = catalog.coverage(&live, due);
+        let (mut found, known) = (catalog.coverage(&live, due), &mut Default::default());
+        futures::executor::block_on(catalog.read_ends(
+            &mut found,
+            &live,
+            (&mut Listed(list), known),
+        ));
         let windows =
             found.restorable.windows.iter().map(|(from, to)| (from.0 / 1_000, to.0 / 1_000));
         (windows.collect::<Vec<_>>(), found.gap, found.current.len())
     };
     let gap = |name: &str| Some(name.to_owned());
     assert_eq!(coverage(FAILOVER, 7), (vec![(100, 500)], None, 1));
-    assert_eq!(coverage(FAILOVER, 8), (vec![(100, 500)], gap("000000030000000000000007"), 0));
+    assert_eq!(coverage(FAILOVER, 8), (vec![(100, 499)], gap("000000030000000000000007"), 0));
     let holed = FAILOVER.replace("wal 7 000000010000000000000004", "gone");
-    assert_eq!(coverage(&holed, 7), (vec![(100, 200)], gap("000000010000000000000004"), 0));
+    assert_eq!(coverage(&holed, 7), (vec![(100, 189)], gap("000000010000000000000004"), 0));
     let mended =
         format!("{holed}\nbackup two 7 15 450 9000 0 000000030000000000000006 0/6000028 0/6000100");
-    assert_eq!(coverage(&mended, 7), (vec![(100, 200), (450, 500)], None, 1));
+    assert_eq!(coverage(&mended, 7), (vec![(100, 189), (450, 500)], None, 1));
     assert_eq!(coverage("wal 7 000000030000000000000006 500", 7), (vec![], None, 0));
 }
 

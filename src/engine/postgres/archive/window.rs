@@ -1,13 +1,31 @@
 //! The times to which an archive can restore the present data, and the gap that ends them.
+//!
+//! A window must contain only moments that a restore accepts, so it is built from the rules in
+//! [`super::route`]. Each clean backup serves the moments from its own end until the end of the next one,
+//! as far as its WAL continues without a gap.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use regent_core::role::observe::{MAX_RESTORE_WINDOWS, Restorable};
+use regent_core::time::WallMs;
 
 use super::backup::Backup;
 use super::catalog::{Catalog, Live};
+use super::histories::{Branch, Mark, Reader};
+use crate::postgres::times;
+
+/// The most segments before a gap that are searched for a commit. The agent commits every few seconds, so
+/// only a stop of the server leaves a segment without one.
+const SEARCHED_SEGMENTS: usize = 4;
+
+/// The newest commit in each segment that was read, by system and file name; `None`: it has no commit.
+pub(in crate::postgres) type LastCommits = BTreeMap<(u64, String), Option<WallMs>>;
 
 /// What an archive can restore of one history.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Coverage {
+    /// Until [`Catalog::read_ends`] has run, a window before a gap ends with its backup.
     pub restorable: Restorable,
     /// The first segment that the archive lacks after its newest backup.
     pub gap: Option<String>,
@@ -18,6 +36,39 @@ pub(super) struct Coverage {
     pub lacks_backup: bool,
     /// A sentence about the newest backup that leads to the present data, if that is damaged.
     pub damage: Option<String>,
+    spans: Vec<Span>,
+}
+
+/// The moments that a restore reaches from one backup.
+#[derive(Debug, PartialEq, Eq)]
+struct Span {
+    from: WallMs,
+    to: WallMs,
+    /// The end of the next clean backup, which a restore chooses from then on.
+    next_backup: Option<WallMs>,
+    /// The segments from the backup's last one up to a gap. Only their commits tell how far `to` extends.
+    before_gap: Option<RangeInclusive<u64>>,
+}
+
+fn just_before(at: WallMs) -> WallMs {
+    WallMs(at.0.saturating_sub(1))
+}
+
+impl Coverage {
+    /// Joins adjacent spans into windows.
+    fn join_spans(&mut self) {
+        let mut windows: Vec<(WallMs, WallMs)> = Vec::new();
+        for span in &self.spans {
+            let to = span.next_backup.map_or(span.to, |next| span.to.min(just_before(next)));
+            let to = to.max(span.from);
+            match windows.last_mut() {
+                Some((_, end)) if just_before(span.from) <= *end => *end = to.max(*end),
+                _ => windows.push((span.from, to)),
+            }
+        }
+        windows.drain(..windows.len().saturating_sub(MAX_RESTORE_WINDOWS));
+        self.restorable.windows = windows;
+    }
 }
 
 impl Catalog {
@@ -28,30 +79,108 @@ impl Catalog {
         let mut backups: Vec<_> =
             self.backups.iter().filter(|it| it.leads_to(live.system, &line)).collect();
         backups.sort_by_key(|it| it.start);
-        let (mut found, mut missing, mut last_end) = (Coverage::default(), 0, None);
+        let (mut found, mut missing) = (Coverage::default(), 0);
         let newest = self.backups.iter().max_by_key(|it| (it.ended, it.system == live.system));
         found.lacks_backup =
             backups.is_empty() || newest.is_some_and(|it| it.system != live.system);
         found.damage = backups.last().and_then(|it| it.damage_text());
-        for backup in backups {
-            missing = missing.max(backup.start.0 / size);
+        let last_archived = self.last_archived((live.system, &line, size));
+        for backup in backups.iter().copied() {
+            let (start, stop) = backup.segments(size);
+            missing = missing.max(start);
             while archived(missing).is_some() {
                 missing += 1;
             }
             found.gap = (missing < due).then(|| line.file_of(missing, size));
-            if missing <= backup.stop.0.saturating_sub(1) / size {
+            if missing <= stop {
                 continue;
             }
-            let to = archived(missing - 1).map_or(backup.ended, |at| at.max(backup.ended));
-            match found.restorable.windows.last_mut().filter(|_| last_end == Some(missing)) {
-                Some(window) => window.1 = to,
-                None => found.restorable.windows.push((backup.ended, to)),
-            }
-            (found.restorable.newest_backup, last_end) = (Some(backup.ended), Some(missing));
+            found.restorable.newest_backup = Some(backup.ended);
             found.current.extend(found.gap.is_none().then(|| backup.clone()));
+            if backup.damage.is_some() || backup.obstacle().is_some() {
+                continue;
+            }
+            let later = backups.iter().filter(|it| it.damage.is_none() && it.ended > backup.ended);
+            let next = later.min_by_key(|it| it.ended);
+            let (from, next_backup) = (backup.ended, next.map(|it| it.ended));
+            let mut span = Span { from, to: from, next_backup, before_gap: None };
+            // `due` is too low when the server has recycled all archived segments with their status files.
+            let is_lost =
+                Some(missing) < last_archived && !live.files.contains(&line.file_of(missing, size));
+            if next.is_some_and(|it| it.obstacle().is_some()) {
+                // The WAL creates a tablespace at an unknown time, and no replay gets past that.
+            } else if found.gap.is_some() || is_lost {
+                span.before_gap = (missing - 1 > stop).then(|| stop..=missing - 1);
+            } else {
+                // This host has the WAL after the archive's, with the commit at which a replay stops.
+                span.to = next_backup.or(archived(missing - 1)).unwrap_or(from);
+            }
+            found.spans.push(span);
         }
-        let windows = &mut found.restorable.windows;
-        windows.drain(..windows.len().saturating_sub(MAX_RESTORE_WINDOWS));
+        found.spans.sort_by_key(|span| span.from);
+        found.join_spans();
         found
     }
+
+    /// Extends each window before a gap to its last commit. A restore needs a commit after its target, and
+    /// the time at which a segment was archived may be long after that. `known` avoids reading a segment
+    /// twice.
+    pub(super) async fn read_ends(
+        &self,
+        coverage: &mut Coverage,
+        live: &Live,
+        (reader, known): (&mut dyn Reader, &mut LastCommits),
+    ) {
+        if coverage.spans.iter().all(|span| span.before_gap.is_none()) {
+            return;
+        }
+        let Some(branch) = self.timelines(Some(live)).into_iter().find(|it| it.is_live) else {
+            return;
+        };
+        known.retain(|(system, name), _| self.has(*system, name));
+        let (system, line, size) = (branch.system, &branch.line, branch.segment_bytes);
+        for span in &mut coverage.spans {
+            let Some(numbers) = span.before_gap.clone() else { continue };
+            let Some(commit) = last_commit(&branch, numbers.clone(), reader, known).await else {
+                continue;
+            };
+            let archived = self.archived_at(system, &line.file_of(*numbers.end(), size));
+            let is_accepted = |to: &WallMs| {
+                self.first_archived_after((system, line, size), numbers.clone(), *to).is_some()
+            };
+            let end = archived.map(|archived| just_before(commit.min(archived)));
+            span.to = end.filter(is_accepted).unwrap_or(span.from);
+        }
+        coverage.join_spans();
+    }
+}
+
+/// The newest commit in these segments; `None`: it is unknown.
+async fn last_commit(
+    branch: &Branch,
+    numbers: RangeInclusive<u64>,
+    reader: &mut dyn Reader,
+    known: &mut LastCommits,
+) -> Option<WallMs> {
+    for number in numbers.rev().take(SEARCHED_SEGMENTS) {
+        let key = (branch.system, branch.line.file_of(number, branch.segment_bytes));
+        if !known.contains_key(&key) {
+            let marks = match reader.marks(branch, number).await {
+                Ok(marks) => marks,
+                Err(why) => {
+                    tracing::warn!(why, "the end of a restorable window is unknown; showing less");
+                    return None;
+                }
+            };
+            let commits = marks.iter().filter_map(|mark| match mark {
+                Mark::Commit(time) => times::from_rfc_3339(&time.0),
+                Mark::Stop | Mark::Hole => None,
+            });
+            known.insert(key.clone(), commits.max());
+        }
+        if let Some(commit) = known[&key] {
+            return Some(commit);
+        }
+    }
+    None
 }

@@ -35,6 +35,7 @@ use regent_core::agent::room::{Disk, Room, judge};
 use regent_core::role::Lsn;
 use tokio::time::Instant;
 
+use super::config::primary_files::PrimaryFiles;
 use super::config::{host_files, managed, quoting};
 use super::connection::link::Link;
 use super::instance::Postgres;
@@ -245,6 +246,16 @@ pub(super) struct Begun {
     /// The old directory may have data that the source lacks.
     keep: bool,
     has_files: bool,
+    /// The files that replace those of the source; `None`: the source is the primary.
+    primary_files: Option<PrimaryFiles>,
+}
+
+/// A standby as the source of a base backup.
+pub(super) struct Standby<'s> {
+    source: &'s Source,
+    /// The checkpoint that the clone must reach; `None`: a declared source need not prove that (D21).
+    mark: Option<Mark>,
+    primary_files: PrimaryFiles,
 }
 
 /// Checks the data directory, and makes room beside it. `reuses`: the method can use files that are there.
@@ -252,6 +263,7 @@ pub(super) async fn begin(
     pg: &Postgres,
     order: &CloneOrder,
     origin: Origin,
+    primary_files: Option<PrimaryFiles>,
     reuses: bool,
 ) -> Result<Begun, RebuildError> {
     let options = &pg.options;
@@ -270,7 +282,7 @@ pub(super) async fn begin(
         make_room(options, &layout, &origin, may, owner).map(|()| layout)
     };
     let layout = pg.change(move |options, programs| Ok(lay_out(options, programs.owner))).await??;
-    Ok(Begun { layout, total, keep, has_files })
+    Ok(Begun { layout, total, keep, has_files, primary_files })
 }
 
 /// A base backup of a standby; `None`: that standby does not keep up with the primary.
@@ -281,23 +293,49 @@ pub(super) async fn of_standby(
     progress: &(dyn Fn(Copied) + Sync),
 ) -> Result<Option<GenerationId>, RebuildError> {
     match mark::replayed_by(&pg.options, &order.primary, standby).await {
-        Ok(mark) => copy(pg, order, Some((standby, mark)), progress).await.map(Some),
-        Err(error) => {
-            let Source { host, port } = standby;
-            tracing::info!(%error, host, port, "cannot clone this standby now; trying the next source");
-            Ok(None)
-        }
+        Ok(mark) => with_primary_files(pg, order, (standby, Some(mark)), progress).await,
+        Err(error) => Ok(skip(standby, &error)),
     }
 }
 
-/// A base backup of the primary, or of a standby that has replayed a mark.
+/// A base backup of a standby with `clone_source = true`; `None`: the primary's files cannot be read.
+pub(super) async fn of_declared(
+    pg: &Postgres,
+    order: &CloneOrder,
+    standby: &Source,
+    progress: &(dyn Fn(Copied) + Sync),
+) -> Result<Option<GenerationId>, RebuildError> {
+    pg.leave_fork(&order.primary).await?;
+    with_primary_files(pg, order, (standby, None), progress).await
+}
+
+async fn with_primary_files(
+    pg: &Postgres,
+    order: &CloneOrder,
+    (source, mark): (&Source, Option<Mark>),
+    progress: &(dyn Fn(Copied) + Sync),
+) -> Result<Option<GenerationId>, RebuildError> {
+    match PrimaryFiles::read(&pg.options, &order.primary).await {
+        Ok(primary_files) => {
+            copy(pg, order, Some(Standby { source, mark, primary_files }), progress).await.map(Some)
+        }
+        Err(error) => Ok(skip(source, &error.into())),
+    }
+}
+
+fn skip(Source { host, port }: &Source, error: &RebuildError) -> Option<GenerationId> {
+    tracing::info!(%error, host, port, "cannot clone this standby now; trying the next source");
+    None
+}
+
+/// A base backup of the primary, or of a standby.
 pub(super) async fn copy(
     pg: &Postgres,
     order: &CloneOrder,
-    standby: Option<(&Source, Mark)>,
+    standby: Option<Standby<'_>>,
     progress: &(dyn Fn(Copied) + Sync),
 ) -> Result<GenerationId, RebuildError> {
-    let (options, source) = (&pg.options, standby.map_or(&order.primary, |(it, _)| it));
+    let (options, source) = (&pg.options, standby.as_ref().map_or(&order.primary, |it| it.source));
     let is_outside = options.outside(&source.host, source.port).is_some();
     let origin = match origin::ask(options, source).await {
         Ok(origin) if is_outside => Origin { spaces: layout::known_spaces(options), ..origin },
@@ -307,7 +345,8 @@ pub(super) async fn copy(
             Origin::default()
         }
     };
-    let (begun, since) = (begin(pg, order, origin, false).await?, Instant::now());
+    let (mark, primary_files) = standby.map(|it| (it.mark, it.primary_files)).unzip();
+    let (begun, since) = (begin(pg, order, origin, primary_files, false).await?, Instant::now());
     tracing::info!(
         mib = begun.total >> 20,
         from = source.host,
@@ -316,7 +355,7 @@ pub(super) async fn copy(
     );
     run(pg, source, &begun, progress).await?;
     let dir = begun.layout.new.clone();
-    if let Some((_, mark)) = standby {
+    if let Some(mark) = mark.flatten() {
         mark.demand(&dir, pg.programs()).await?;
     }
     mark::reserve_wal(options, order, since).await;
@@ -332,8 +371,12 @@ pub(super) async fn copy(
 
 /// Puts a complete and durable clone in the place of the data directory.
 pub(super) async fn finish(pg: &Postgres, begun: Begun) -> Result<GenerationId, RebuildError> {
-    let (options, Begun { layout, keep, has_files, .. }) = (&pg.options, begun);
+    let (options, Begun { layout, keep, has_files, primary_files, .. }) = (&pg.options, begun);
     *pg.setbacks.lock() = Default::default();
+    if let Some(files) = primary_files {
+        let dir = layout.new.clone();
+        pg.change(move |options, programs| files.install(options, &dir, programs.owner)).await?;
+    }
     host_files::put_back(options, pg.programs(), &layout.new).await?;
     // A copy takes hours, and the directory may have got other content meanwhile.
     let system = pg_control::read(&layout.new, pg.programs()).await?.system_identifier;

@@ -16,7 +16,7 @@ use crate::postgres::pgdata::durable::{self, Owner};
 use crate::postgres::pgdata::marker;
 use crate::postgres::programs::Programs;
 
-const DIR: &str = "own";
+pub(super) const DIR: &str = "own";
 /// In `own`, where the link `pg_wal` leads to.
 const WAL_LINK: &str = ".pg_wal";
 const CONFIG: &str = "postgresql.conf";
@@ -38,11 +38,11 @@ pub(crate) const DATABASE: [&str; 11] = [
 /// Directories of the database, and of its log. Others may hold included settings.
 const DATABASE_DIRS: [&str; 5] = ["base", "global", "log", "lost+found", "pg_log"];
 /// Settings and certificates are small; a larger file is something else.
-const MAX_BYTES: u64 = 1 << 20;
+pub(super) const MAX_BYTES: u64 = 1 << 20;
 /// The most files of one directory.
-const MAX_FILES: usize = 200;
+pub(super) const MAX_FILES: usize = 200;
 
-fn is_own(name: &str) -> bool {
+pub(super) fn is_own(name: &str) -> bool {
     // The link to the WAL belongs to one copy. Another copy that got it would share that WAL.
     !DATABASE.contains(&name)
         && name != "pg_wal"
@@ -50,13 +50,13 @@ fn is_own(name: &str) -> bool {
         && ![".tmp", regent_files::TEMPORARY].iter().any(|ending| name.ends_with(ending))
 }
 
-fn is_own_dir(name: &str) -> bool {
+pub(super) fn is_own_dir(name: &str) -> bool {
     !DATABASE_DIRS.contains(&name)
         && !["pg_", "pgsql_tmp", "regent."].iter().any(|it| name.starts_with(it))
 }
 
 /// Paths of the host's files, relative to `dir`: those at its top, and one level below.
-fn list(dir: &Path) -> Result<Vec<PathBuf>, DiskError> {
+pub(super) fn list(dir: &Path) -> Result<Vec<PathBuf>, DiskError> {
     let mut found = Vec::new();
     for name in durable::names(dir)? {
         let Ok(meta) = fs::symlink_metadata(dir.join(&name)) else { continue };

@@ -12,6 +12,7 @@ pub(super) mod libraries;
 pub(super) mod managed;
 pub(super) mod named_files;
 pub(super) mod overridden;
+pub(super) mod primary_files;
 pub(super) mod quoting;
 pub(super) mod reload;
 pub(super) mod reload_proof;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+use regent_core::time::WallMs;
 use tokio::time::{Instant, timeout};
 
 use super::error::refused;
@@ -25,13 +26,15 @@ use crate::postgres::basebackup::mark::{self, Mark};
 use crate::postgres::basebackup::paths::bytes_below;
 use crate::postgres::basebackup::{self, Begun, layout, origin, watch, writeback};
 use crate::postgres::config::host_files;
+use crate::postgres::config::primary_files::PrimaryFiles;
 use crate::postgres::connection::link::Link;
 use crate::postgres::instance::{Postgres, Setbacks};
 use crate::postgres::options::{Archive, Options};
 use crate::postgres::pgdata::{durable, lock_files, pg_rewind};
 use crate::postgres::wal::timeline_history::Line;
 
-/// In the clone: its files are restored, and it replays this history. After a failover it may have other WAL.
+/// In the clone: its files are restored, and it replays this history. After a failover it may have other WAL,
+/// and after the repair of a difference its backup may no longer be trusted.
 const REPLAYS: &str = "regent.replays";
 /// After so many attempts in a row without progress, the instance takes a base backup.
 const MAX_FUTILE: u32 = 3;
@@ -47,6 +50,8 @@ struct Attempt<'a> {
     archive: &'a Archive,
     copy: Copy,
     route: Route,
+    /// The backup must have ended after this time.
+    newer_than: Option<WallMs>,
     progress: &'a (dyn Fn(Copied) + Sync),
 }
 
@@ -55,6 +60,7 @@ impl Postgres {
     pub(crate) async fn clone_archive(
         &self,
         order: &CloneOrder,
+        newer_than: Option<WallMs>,
         progress: &(dyn Fn(Copied) + Sync),
     ) -> Result<Option<GenerationId>, RebuildError> {
         let has_hope = self.setbacks.lock().futile_count < MAX_FUTILE;
@@ -76,7 +82,7 @@ impl Postgres {
             reached.fetch_max(copied.bytes, Relaxed);
             progress(copied);
         };
-        let error = match self.restore_beside(archive, order, line, &progress).await {
+        let error = match self.restore_beside((archive, newer_than), order, line, &progress).await {
             Ok(Ok(begun)) => return basebackup::finish(self, begun).await.map(Some),
             Ok(Err(why)) => {
                 tracing::info!(why, "cannot clone from the archive; taking a base backup");
@@ -106,7 +112,7 @@ impl Postgres {
     /// The inner error says why the archive is of no use.
     async fn restore_beside(
         &self,
-        archive: &Archive,
+        (archive, newer_than): (&Archive, Option<WallMs>),
         order: &CloneOrder,
         SourceLine { system_identifier, history, oldest_segment }: SourceLine,
         progress: &(dyn Fn(Copied) + Sync),
@@ -126,22 +132,26 @@ impl Postgres {
             Link::reach(options, &order.primary, QUESTION, Instant::now() + QUESTION).await?;
         let size = Mark::read(&link).await?.segment_bytes;
         drop(link);
-        let oldest = segment_of(&format!("00000000{oldest_segment}"), size).unwrap_or(0);
-        let line = Line::parse(history.timeline, &history.text);
-        let route = match catalog.route_to_primary((system_identifier, line), size, oldest) {
-            Ok(route) => route,
-            Err(why) => return Ok(Err(why)),
+        let Some(oldest) = segment_of(&format!("00000000{oldest_segment}"), size) else {
+            return Ok(Err("the primary's oldest WAL segment is unknown".to_owned()));
         };
+        let line = Line::parse(history.timeline, &history.text);
+        let route =
+            match catalog.route_to_primary((system_identifier, line), size, oldest, newer_than) {
+                Ok(route) => route,
+                Err(why) => return Ok(Err(why)),
+            };
         let origin = origin::ask(options, &order.primary).await?;
         if !origin.spaces.is_empty() {
             return Ok(Err("the database has tablespaces".to_owned()));
         }
-        let begun = basebackup::begin(self, order, origin, true).await?;
+        let primary_files = PrimaryFiles::read(options, &order.primary).await?;
+        let begun = basebackup::begin(self, order, origin, Some(primary_files), true).await?;
         let (data_dir, wal_dir) = (begun.layout.new.clone(), begun.layout.wal.clone());
         let options =
             Options { data_dir, wal_dir, shared: Arc::default(), ..Options::clone(options) };
         let copy = Copy { options, programs: self.programs().clone() };
-        Attempt { live: self, order, archive, copy, route, progress }
+        Attempt { live: self, order, archive, copy, route, newer_than, progress }
             .run(catalog.can_update)
             .await?;
         Ok(Ok(begun))
@@ -160,8 +170,9 @@ impl Attempt<'_> {
 
     async fn run(&self, can_update: bool) -> Result<(), StageError> {
         let (Route { backup, line, .. }, since) = (&self.route, Instant::now());
+        let repair = self.newer_than.map(|at| format!(" {}", at.0)).unwrap_or_default();
         let (record, history) =
-            (self.dir().join(REPLAYS), format!("{} {}\n", backup.system, line.timeline));
+            (self.dir().join(REPLAYS), format!("{} {}{repair}\n", backup.system, line.timeline));
         if durable::read(&record)?.as_ref() != Some(&history) {
             durable::remove(&record)?;
             self.restore(can_update).await?;

@@ -6,7 +6,7 @@ use regent_core::cutover::{CutoverOrder, Depth, Goal, Staged, Way};
 use regent_core::role::Lsn;
 use tokio::time::Instant;
 
-use super::check::SLOT_IS_LOST;
+use super::check::{SLOT_IS_LOST, unknown_loss};
 use super::error::refused;
 use super::logical;
 use super::sandbox::Reach;
@@ -126,7 +126,14 @@ impl Staging {
         self.renew_files().await?;
         match order.goal {
             Goal::Upgrade { .. } => self.is_still_fit().await?,
-            _ => self.notes = self.live.logical_slots(SLOT_IS_LOST).await.unwrap_or_default(),
+            _ => {
+                self.notes = match self.live.logical_slots(SLOT_IS_LOST).await {
+                    Ok(slots) => slots,
+                    Err(_) => {
+                        Vec::from_iter(self.tally.is_some().then(|| unknown_loss("logical slots")))
+                    }
+                };
+            }
         }
         let (_, server) = self.staged.as_mut().ok_or_else(gone)?;
         match (&self.follower, &mut self.tally) {

@@ -2,12 +2,16 @@
 
 use regent_core::cutover::CutoverOrder;
 
-use crate::capability::{Built, Progress, StageError, Stager};
+use crate::capability::{Built, Differences, Progress, StageError, Stager};
 use crate::orders::Source;
 use crate::postgres::staging::Staging;
 
 #[regent_boxed::boxed]
 impl Stager for Staging {
+    fn note_differences(&mut self, differences: Differences) {
+        self.differences = differences;
+    }
+
     async fn check(
         &self,
         order: &CutoverOrder,

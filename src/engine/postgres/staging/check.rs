@@ -8,16 +8,18 @@ use regent_core::time::WallMs;
 use tokio::time::Instant;
 
 use super::error::refused;
+use super::newest_commit::NewestCommit;
 use super::sandbox::Kernel;
 use super::{Staging, dirs, foresight, logical, subscriptions};
-use crate::capability::StageError;
+use crate::capability::{Differences, StageError};
 use crate::error::{DiskError, SqlError};
 use crate::orders::Source;
+use crate::postgres::archive::backup::Backup;
 use crate::postgres::archive::catalog::Live;
 use crate::postgres::archive::route::{Route, Wanted};
 use crate::postgres::basebackup::{self, layout, paths};
 use crate::postgres::config::trial_start;
-use crate::postgres::connection::link::{Link, get};
+use crate::postgres::connection::link::get;
 use crate::postgres::options::Archive;
 use crate::postgres::pgdata::{durable, pg_control};
 use crate::postgres::wal::timeline_history::Line;
@@ -28,6 +30,11 @@ const SPARE_BYTES: u64 = 256 << 20;
 /// A transaction that is prepared for longer is forgotten, and would hold an upgrade up.
 const FORGOTTEN: Duration = Duration::from_secs(60);
 pub(super) const SLOT_IS_LOST: &str = "is lost: its subscriber must copy the tables again";
+
+/// The note for objects that a cutover loses, if the server cannot list them.
+pub(super) fn unknown_loss(kinds: &str) -> String {
+    format!("the server does not answer, so it is unknown which of these are lost: {kinds}")
+}
 
 impl Staging {
     /// The archive that a restore reads.
@@ -57,9 +64,6 @@ impl Staging {
             return Err(error.into());
         }
         let route = route?;
-        if route.backup.space_count > 0 {
-            return Err(refused("the backup has tablespaces, which a cutover cannot stage"));
-        }
         let own = live.filter(|live| live.system == route.backup.system).map(|live| live.line());
         Ok((route, own))
     }
@@ -99,25 +103,7 @@ impl Staging {
                 self.check_upgrade(*version, *way, is_builder).await?
             }
             Goal::Restore { of, to, delayed: None } => {
-                let (route, _) = self.route(&self.archive(of.as_str())?, *to, order).await?;
-                let Route { backup, segments: (first, last), segment_bytes, .. } = &route;
-                options.programs(backup.version)?;
-                self.has_room(backup.bytes)?;
-                let way = format!(
-                    "backup {} of {} (PostgreSQL {}, {} MiB), and {} MiB of archived WAL on timeline {}",
-                    backup.id,
-                    utc(backup.ended),
-                    backup.version,
-                    backup.bytes >> 20,
-                    ((last + 1 - first) * segment_bytes) >> 20,
-                    route.line.timeline
-                );
-                let now =
-                    pg_control::data_version(&options.data_dir)?.filter(|it| *it != backup.version);
-                let change = now.map(|now| {
-                    format!("the service goes from PostgreSQL {now} to {}", backup.version)
-                });
-                [way].into_iter().chain(change).chain(route.why).chain(route.caveats).collect()
+                self.check_restore(of.as_str(), *to, order).await?
             }
             Goal::Restore { to, .. } => {
                 self.has_room(self.size().await)?;
@@ -138,7 +124,37 @@ impl Staging {
         Ok(notes)
     }
 
-    /// What the service loses beside commits. A dead server names nothing.
+    /// The plan of a restore from the archive of the service `of`.
+    async fn check_restore(
+        &self,
+        of: &str,
+        to: Option<WallMs>,
+        order: &CutoverOrder,
+    ) -> Result<Vec<String>, StageError> {
+        let options = &self.live.options;
+        let (route, _) = self.route(&self.archive(of)?, to, order).await?;
+        let Route { backup, segments: (first, last), segment_bytes, .. } = &route;
+        options.programs(backup.version)?;
+        self.has_room(backup.bytes)?;
+        let mut plan = vec![format!(
+            "backup {} of {} (PostgreSQL {}, {} MiB), and {} MiB of archived WAL on timeline {}",
+            backup.id,
+            utc(backup.ended),
+            backup.version,
+            backup.bytes >> 20,
+            ((last + 1 - first) * segment_bytes) >> 20,
+            route.line.timeline
+        )];
+        let now = pg_control::data_version(&options.data_dir)?.filter(|it| *it != backup.version);
+        plan.extend(
+            now.map(|now| format!("the service goes from PostgreSQL {now} to {}", backup.version)),
+        );
+        plan.extend(self.suspect_backup(of, backup));
+        plan.extend(route.why.into_iter().chain(route.caveats));
+        Ok(plan)
+    }
+
+    /// What the service loses beside commits.
     async fn losses(&self, goal: &Goal) -> Vec<String> {
         let slots = self.live.logical_slots(&SLOT_IS_LOST.replacen("is", "will be", 1)).await;
         let prepared = match goal {
@@ -147,7 +163,20 @@ impl Staging {
         };
         let unlogged =
             if *goal == Goal::Back { Ok(Vec::new()) } else { self.live.unlogged().await };
-        [slots, prepared, unlogged].into_iter().flatten().flatten().collect()
+        let answers = [
+            ("logical slots", slots),
+            ("prepared transactions", prepared),
+            ("unlogged tables", unlogged),
+        ];
+        let unanswered: Vec<_> =
+            answers.iter().filter(|(_, answer)| answer.is_err()).map(|(kind, _)| *kind).collect();
+        let mut notes: Vec<_> =
+            answers.into_iter().flat_map(|(_, answer)| answer).flatten().collect();
+        // A new service has no data yet, and so nothing to lose.
+        if !unanswered.is_empty() && self.live.options.data_dir.join("PG_VERSION").exists() {
+            notes.push(unknown_loss(&unanswered.join(", ")));
+        }
+        notes
     }
 
     /// What no upgrade can carry. It is asked for again before the pause.
@@ -249,13 +278,13 @@ impl Staging {
         }
     }
 
-    /// The subscriptions that have confirmed changes which the kept data lacks. A dead server names none.
+    /// The subscriptions that have confirmed changes which the kept data lacks.
     async fn outrun_subscriptions(&self) -> Vec<String> {
         let (sql, by) =
             ("SELECT subname::text AS name FROM pg_subscription", Instant::now() + QUESTION);
         let rows = async { self.live.monitor(by).await?.rows("list subscriptions", sql, by).await };
-        let names =
-            rows.await.unwrap_or_default().into_iter().filter_map(|row| get(&row, "name").ok());
+        let Ok(rows) = rows.await else { return vec![unknown_loss("changes from subscriptions")] };
+        let names = rows.into_iter().filter_map(|row| get(&row, "name").ok());
         names.map(|name: String| format!("subscription {name} {}", subscriptions::OUTRUN)).collect()
     }
 
@@ -285,20 +314,32 @@ impl Staging {
         source: &Source,
         to: Option<WallMs>,
     ) -> Result<String, StageError> {
-        let by = Instant::now() + QUESTION;
-        let link = Link::reach(&self.live.options, source, QUESTION, by).await?;
-        let sql = "SELECT pg_is_in_recovery() AS is_standby,
-            coalesce((extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000)::bigint, 0) AS ms";
-        let row = link.row("ask the delayed standby", sql, by).await?;
-        let at = WallMs(get::<i64>(&row, "ms")?.unsigned_abs());
-        match to {
-            _ if !get::<bool>(&row, "is_standby")? => Err(refused("that instance is the primary")),
-            Some(to) if at < to => {
-                Ok(format!("the delayed standby has replayed up to {}", utc(at)))
+        let to = to.ok_or_else(|| refused("a restore from a delayed standby needs a moment"))?;
+        let newest = NewestCommit::of_standby(&self.live.options, source).await?;
+        newest.demand_not_after(to, "the delayed standby")?;
+        Ok(match newest {
+            NewestCommit::At(at) => format!("the delayed standby has replayed up to {}", utc(at)),
+            NewestCommit::NotAfter(at) => {
+                format!(
+                    "the delayed standby has replayed no commit, and has none after {}",
+                    utc(at)
+                )
             }
-            Some(_) => Err(refused(format!("the delayed standby is at {} already", utc(at)))),
-            None => Err(refused("a restore from a delayed standby needs a moment")),
-        }
+        })
+    }
+
+    /// A warning if a restore would bring back a difference that a verification has found.
+    fn suspect_backup(&self, of: &str, backup: &Backup) -> Option<String> {
+        let Differences { are_known, backups_suspect_until } = self.differences;
+        let is_own = self.live.options.archive.as_ref().is_some_and(|own| own.service == of);
+        let is_suspect = are_known || backups_suspect_until.is_some_and(|at| backup.ended <= at);
+        (is_own && is_suspect).then(|| {
+            format!(
+                "backup {} may contain a difference that `regent verify` has found; if so, every \
+                 instance gets it",
+                backup.id
+            )
+        })
     }
 
     async fn check_upgrade(
@@ -322,6 +363,13 @@ impl Staging {
         let empty = foresight::Empty::make(options, &new).await?;
         if !is_builder {
             return Ok(plan);
+        }
+        if self.differences.are_known {
+            plan.push(format!(
+                "`regent verify` has found that instances differ: every instance gets the data of {}. \
+                 If that data is wrong, switch over first",
+                self.me
+            ));
         }
         let mut obstacles = self.uncarried().await?;
         let primary = match (&options.socket_dir, way) {

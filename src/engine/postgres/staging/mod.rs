@@ -10,6 +10,7 @@
 //! | `equal` | the proof that an upgraded copy equals the old database |
 //! | `remains` | what no copy has: logical slots, unlogged rows, prepared transactions |
 //! | `recover`, `upgrade`, `logical` | the ways in which a copy comes to its data |
+//! | `newest_commit` | the check that a restored copy is not later than its target |
 //! | `publication` | what the logical way keeps in the primary's databases |
 //! | `server`, `sandbox`, `feed` | the copy's server, its limits, and its way to the archive |
 //! | `wait` | the bounds of each wait for that server |
@@ -33,6 +34,7 @@ mod error;
 mod feed;
 mod foresight;
 mod logical;
+mod newest_commit;
 mod pace;
 mod place;
 mod prepared;
@@ -65,6 +67,7 @@ use super::options::{Options, Purpose};
 use super::pgdata::durable;
 use super::programs::Programs;
 use super::replication::protocol::Stream;
+use crate::capability::Differences;
 pub use crate::capability::Progress;
 use crate::engine::ServerProcess;
 use crate::facts::Copied;
@@ -173,6 +176,7 @@ pub struct Staging {
     followed: Option<(u16, u32)>,
     /// The same on a standby: `staged` is such a copy, and still of the old version.
     is_prepared: bool,
+    differences: Differences,
 }
 
 impl Staging {
@@ -192,6 +196,7 @@ impl Staging {
             coming: None,
             followed: None,
             is_prepared: false,
+            differences: Differences::default(),
         }
     }
 

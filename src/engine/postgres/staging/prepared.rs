@@ -73,7 +73,8 @@ impl Staging {
     }
 
     /// Of a standby: clones its own server, which spares the network. A standby that is down, delayed or
-    /// behind could not follow the builder's copy from there. Returns whether the clone is done.
+    /// behind could not follow the builder's copy from there, and one that differs would keep its difference.
+    /// Returns whether the clone is done.
     pub(super) async fn clone_locally(
         &self,
         copy: &Copy,
@@ -87,6 +88,9 @@ impl Staging {
             order.staged.end
         );
         let clone = async {
+            if self.differences.are_known {
+                return Err(refused("a verification has found that instances differ"));
+            }
             let link = self.live.monitor(by).await?;
             while !get(&link.row("wait for the standby's replay", &sql, by).await?, "is_near")? {
                 if Instant::now() > by {

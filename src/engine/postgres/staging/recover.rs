@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::error::refused;
 use super::feed::Feed;
+use super::newest_commit::NewestCommit;
 use super::pace::Pace;
 use super::place::Copy;
 use super::sandbox::Reach;
@@ -42,6 +43,15 @@ pub(super) struct Target {
     pub to: Option<WallMs>,
     /// An earlier record before which it stops instead.
     pub before: Option<Lsn>,
+}
+
+/// The server of a copy whose replay has ended, and not after its target.
+pub(super) struct Recovered {
+    pub server: Server,
+    /// Where the replay has begun and ended.
+    pub redo: Lsn,
+    pub fork: Lsn,
+    pub newest: NewestCommit,
 }
 
 impl Copy {
@@ -94,13 +104,15 @@ impl Copy {
     }
 
     /// As [`Self::recover`], along a route through the archive. `recent` has WAL that is not archived yet.
+    /// Also returns a warning if the replay has ended with the backup's WAL, before the target.
     pub(super) async fn recover_archived(
         &self,
         (archive, route, recent): (&Archive, &Route, Option<PathBuf>),
         (target, least): (Target, u32),
         reach: Reach,
         progress: Progress<'_>,
-    ) -> Result<(Server, (Lsn, Lsn)), StageError> {
+    ) -> Result<(Recovered, Option<String>), StageError> {
+        let start = NewestCommit::of_backup(self, route.backup.ended).await?;
         let (mut feed, pace) = (Feed::new(self, (archive, route), recent)?, Pace::begin());
         let (from, timeline) =
             ((feed.command(), route.line.timeline), least.max(route.newest_timeline + 1));
@@ -108,31 +120,56 @@ impl Copy {
             let (bytes, total) = replayed(server, route);
             progress(stall.unwrap_or_else(|| format!("replays WAL: {}", pace.at(bytes, total))));
         };
-        let done = tokio::select! {
-            done = self.recover(from, (target, timeline), reach, tell) => done,
+        let replay = async {
+            match (
+                self.recover(start, from.clone(), (target, timeline), reach, tell).await,
+                target.to,
+            ) {
+                // PostgreSQL reaches a target time only at a later commit, and this WAL has none. The second
+                // start finds the WAL replayed, and ends the recovery there.
+                (Err(error), Some(to)) if route.may_end_with_backup && is_end_of_wal(&error) => {
+                    let done = self
+                        .recover(start, from, (Target::default(), timeline), reach, tell)
+                        .await?;
+                    done.newest.demand_not_after(to, "the restored copy")?;
+                    Ok((done, true))
+                }
+                (done, _) => Ok((done?, false)),
+            }
+        };
+        let done: Result<_, StageError> = tokio::select! {
+            done = replay => done,
             error = feed.serve() => Err(error),
         };
-        let done = done.map_err(|error| match feed.failure() {
+        let (done, ends_with_backup) = done.map_err(|error| match feed.failure() {
             Some(failure) => failure,
-            None if error.to_string().starts_with(WAL_ENDS) => error,
+            None if is_end_of_wal(&error) => error,
             None => advised(&error, route),
         })?;
         feed.remove_twins()?;
-        if target.to.is_none() {
+        if target.to.is_none() || ends_with_backup {
             feed.is_exhausted()?;
         }
-        Ok(done)
+        let shortfall = ends_with_backup.then(|| {
+            format!(
+                "the WAL ends with backup {}, so commits of the last seconds before {} may be missing",
+                route.backup.id,
+                utc(route.backup.ended)
+            )
+        });
+        Ok((done, shortfall))
     }
 
-    /// Replays to the moment, or to the end of the WAL, and begins `timeline` there. Returns the server, and
-    /// where its replay has begun and ended.
+    /// Replays from the state `start` to the moment, or to the end of the WAL, and begins `timeline` there.
+    /// Fails if the result may contain a commit after the moment.
     pub(super) async fn recover(
         &self,
+        start: NewestCommit,
         (command, line): (String, u32),
         (Target { to, before }, timeline): (Target, u32),
         reach: Reach,
         tell: impl Fn(&Server, Option<String>),
-    ) -> Result<(Server, (Lsn, Lsn)), StageError> {
+    ) -> Result<Recovered, StageError> {
         let (dir, owner) = (&self.options.data_dir, self.programs.owner);
         durable::remove(&dir.join("standby.signal"))?;
         durable::write(&dir.join("recovery.signal"), "", owner)?;
@@ -159,8 +196,14 @@ impl Copy {
         let begun = crate::postgres::wal::pg_wal::newest_timeline(dir, begun)?;
         // Only the replay finds the timeline that holds the moment: the times of commits need not rise.
         let line = timeline_history::correct(dir, begun, owner)?;
-        let fork = line.ancestors.last().map_or(Lsn(0), |it| it.end);
-        Ok((server, (redo, fork)))
+        let parent = line.ancestors.last();
+        let fork =
+            parent.ok_or_else(|| refused("the restored copy has begun no new timeline"))?.end;
+        let newest = start.after_replay(&server).await?;
+        if let Some(to) = to {
+            newest.demand_not_after(to, "the restored copy")?;
+        }
+        Ok(Recovered { server, redo, fork, newest })
     }
 
     /// Copies the WAL that a delayed standby has received into `into`, and returns its newest timeline.
@@ -219,6 +262,10 @@ async fn measure(dir: &Path) -> u64 {
     // A directory with a million files is looked at less often.
     tokio::time::sleep(TELL.max(begun.elapsed() * 10)).await;
     bytes.unwrap_or(0)
+}
+
+fn is_end_of_wal(error: &StageError) -> bool {
+    error.to_string().starts_with(WAL_ENDS)
 }
 
 fn explained(error: StageError, to: Option<WallMs>) -> StageError {

@@ -1,12 +1,14 @@
 //! The builder's steps of a restore.
 
+use regent_core::calendar::utc;
 use regent_core::cutover::{CutoverOrder, Goal};
 use regent_core::role::Lsn;
 use regent_core::time::WallMs;
 
 use super::error::refused;
+use super::newest_commit::NewestCommit;
 use super::place::Copy;
-use super::recover::{self, Target};
+use super::recover::{self, Recovered, Target};
 use super::sandbox::Reach;
 use super::server::Server;
 use super::tally::{self, Tally};
@@ -27,6 +29,7 @@ struct Replayed {
     /// Where its replay has begun and ended.
     redo: Lsn,
     fork: Lsn,
+    newest: NewestCommit,
     /// From where on the instance's own commits are given up; `None`: its data is of another system.
     lost_from: Option<Lsn>,
     warnings: Vec<String>,
@@ -62,13 +65,20 @@ impl Staging {
                 "the moment lies within DROP DATABASE {database}, so the restore ends before it"
             ));
         }
-        let (options, Replayed { copy, server, redo, fork, lost_from, warnings }) =
+        let (options, Replayed { copy, server, redo, fork, newest, lost_from, warnings }) =
             (self.live.options.clone(), done);
         notes.extend(warnings);
-        let sql = "SELECT to_char(pg_last_xact_replay_timestamp() AT TIME ZONE 'UTC', \
-                   'YYYY-MM-DD\"T\"HH24:MI:SS.MS\"Z\"')";
-        let last = server.psql.run("postgres", sql).await?;
-        notes.push(format!("the last restored commit is of {last}, at {fork}"));
+        notes.push(match newest {
+            NewestCommit::At(at) => {
+                format!("the last restored commit is of {}, at {fork}", utc(at))
+            }
+            NewestCommit::NotAfter(at) => {
+                format!(
+                    "the replay ended at {fork} without a commit; the copy has none after {}",
+                    utc(at)
+                )
+            }
+        });
         self.own(&server).await?;
         // The service's archive stays its own, whichever system the restored data is of.
         let known = self.live.archived_systems().await.unwrap_or_default();
@@ -87,7 +97,13 @@ impl Staging {
             notes.push(format!("{} lists each transaction in {}", self.me, list.display()));
             self.tally = Some(tally);
         } else if pg_control::data_version(&options.data_dir)?.is_some() {
-            notes.push("the present data is of another system: all of it is put aside".to_owned());
+            let why = "the present data is of another system or cannot be read";
+            notes.push(format!("{why}: all of it is put aside"));
+        } else if !is_other {
+            notes.push(format!(
+                "{} has no data, so the commits after the moment are unknown",
+                self.me
+            ));
         }
         self.staged = Some((copy, server));
         Ok(notes)
@@ -104,6 +120,8 @@ impl Staging {
         if let Some(source) = delayed {
             let copy = self.copy_of(order, self.live.programs().version)?;
             copy.clone_from(source, progress).await?;
+            // The standby may have moved on since the plan. Its state now is not earlier than the clone's.
+            let start = NewestCommit::of_standby(options, source).await?;
             let wal = copy.options.state_dir.join("wal");
             let own = options.data_dir.join("pg_wal");
             let line =
@@ -115,21 +133,23 @@ impl Staging {
             let tell = |_: &Server, stall: Option<String>| {
                 progress(stall.unwrap_or_else(|| "replays WAL: that of the standby".to_owned()));
             };
-            let (server, (redo, fork)) = copy.recover(from, to, reach, tell).await?;
+            let Recovered { server, redo, fork, newest } =
+                copy.recover(start, from, to, reach, tell).await?;
             let (lost_from, warnings) = (Some(fork), Vec::new());
-            return Ok(Replayed { copy, server, redo, fork, lost_from, warnings });
+            return Ok(Replayed { copy, server, redo, fork, newest, lost_from, warnings });
         }
         let archive = self.archive(of)?;
         let (route, own) = self.route(&archive, target.to, order).await?;
         let copy = self.copy_of(order, route.backup.version)?;
-        let warnings = copy.restore(&archive, &route, progress).await?;
+        let mut warnings = copy.restore(&archive, &route, progress).await?;
         let wal = (&archive, &route, own.as_ref().map(|_| options.data_dir.join("pg_wal")));
-        let (server, (redo, fork)) =
+        let (Recovered { server, redo, fork, newest }, shortfall) =
             copy.recover_archived(wal, (target, order.timeline), reach, progress).await?;
+        warnings.extend(shortfall);
         // On another history, all that the instance has beyond the common part is given up. The replay may
         // have stopped before the two lines part.
         let lost_from = own.map(|own| route.line.parts_from(fork, &own).unwrap_or(fork).min(fork));
-        Ok(Replayed { copy, server, redo, fork, lost_from, warnings })
+        Ok(Replayed { copy, server, redo, fork, newest, lost_from, warnings })
     }
 
     /// The failure of a standby's clone. A wrong page checksum in a restored copy comes from its backup.

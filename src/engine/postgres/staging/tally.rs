@@ -238,7 +238,11 @@ impl Tally {
 
     /// Reads on to the end of the instance's WAL. What the instance has removed comes from the archive.
     pub async fn read(&mut self, options: &Options, programs: &Programs) -> Result<(), StageError> {
-        let Some(live) = Live::read(options, programs).await? else { return Ok(()) };
+        let Some(live) = Live::read(options, programs).await? else {
+            // What was read earlier says nothing about the commits since then.
+            (self.is_whole, self.stop) = (false, "the control file cannot be read".to_owned());
+            return Ok(());
+        };
         let (dir, size) = (options.state_dir.join("staged/tally"), live.segment_bytes);
         let mut has_read = self.is_whole;
         loop {
@@ -398,6 +402,16 @@ mod tests {
         let found = [brings(1).await, brings(2).await];
         std::fs::remove_dir_all(&dir).expect("it is this test's");
         assert_eq!(found, [true, false]);
+    }
+
+    #[tokio::test]
+    async fn the_loss_becomes_unknown_when_the_data_can_no_longer_be_read() {
+        let dir = std::env::temp_dir().join(format!("regent-absent-{}", std::process::id()));
+        let (options, environment) = (Options::new(dir.clone(), 5432), Default::default());
+        let programs = Programs { bin: dir, version: 15, owner: None, environment };
+        let mut tally = Tally { is_whole: true, ..Tally::default() };
+        tally.read(&options, &programs).await.expect("a restore needs no old data");
+        assert_eq!(tally.summary("lost")[0], "lost: not known");
     }
 
     #[test]

@@ -10,7 +10,7 @@ use regent_core::time::WallMs;
 use super::dirs;
 use super::error::refused;
 use super::place::Copy;
-use super::recover::Target;
+use super::recover::{Recovered, Target};
 use super::sandbox::{Kernel, Reach};
 use crate::capability::{Progress, StageError};
 use crate::postgres::archive::route::Wanted;
@@ -38,7 +38,7 @@ pub struct Recipe {
 pub struct Trial {
     /// The backup.
     pub backup: String,
-    /// When its newest commit was made.
+    /// When its newest commit was made, or the end of the backup if the replay has found no commit.
     pub newest: WallMs,
     /// Damaged backups, warnings of the backup program, and what the kernel of this host could not enforce.
     pub caveat: Option<String>,
@@ -81,17 +81,11 @@ impl Recipe {
                 "{dir} has {free} MiB free, and the copy needs {needs} MiB"
             )));
         }
-        if route.backup.space_count > 0 {
-            return Err(refused("the backup has tablespaces, which a drill cannot isolate"));
-        }
         let copy = Copy { programs: options.programs(route.backup.version)?, options };
         let warnings = copy.restore(&self.archive, &route, progress).await?;
         let wal = (&self.archive, &route, None);
-        let (server, _) =
+        let (Recovered { server, newest, .. }, _) =
             copy.recover_archived(wal, (Target::default(), 0), Reach::Nothing, progress).await?;
-        let sql = "SELECT (extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000)::bigint";
-        let newest =
-            server.psql.run("postgres", sql).await?.parse().map_or(route.backup.ended, WallMs);
         // A real restore enters each database, so a drill must not pass without that.
         for (_, database) in server.psql.databases().await? {
             let entered = server.psql.run(&database, "").await;
@@ -114,7 +108,7 @@ impl Recipe {
             route.caveats.into_iter().chain(warnings).chain(Kernel::here().caveat()).collect();
         Ok(Trial {
             backup: route.backup.id,
-            newest,
+            newest: newest.bound(),
             caveat: (!all.is_empty()).then(|| all.join("; ")),
         })
     }

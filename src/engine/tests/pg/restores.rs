@@ -1,9 +1,16 @@
-//! How a standby gets its WAL when the archive hangs, and when the primary has removed that WAL.
+//! How a standby gets its WAL when the archive hangs, and when the primary has removed that WAL. Also the
+//! restore from a standby.
 
 use std::fs;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use regent_core::cutover::{CutoverOrder, Depth, Goal, Stage, Staged};
+use regent_core::id::Revision;
+use regent_core::time::WallMs;
+use regent_engine::postgres::Postgres;
+use regent_engine::postgres::staging::Staging;
 use regent_engine::{Engine, Source, StartAs, Upstream};
 
 use crate::rig::{LONG, Rig, give};
@@ -75,4 +82,68 @@ async fn a_standby_asks_the_archive_only_for_wal_that_is_gone_and_no_role_change
     standby.until("the primary's WAL", |seen| seen.replayed >= written).await;
     assert!(!standby.pg.reads_archive(true).await.unwrap());
     assert!(!standby.pg.reads_archive(false).await.unwrap());
+}
+
+fn restore_from_standby(to: WallMs) -> CutoverOrder {
+    let (of, delayed) = ("orders".parse().unwrap(), Some("b".parse().unwrap()));
+    CutoverOrder {
+        id: Revision(7),
+        goal: Goal::Restore { of, to: Some(to), delayed },
+        depth: Depth::Rehearsal,
+        stage: Stage::Check,
+        builder: "a".parse().unwrap(),
+        is_due: true,
+        is_over: false,
+        halts: false,
+        staged: Staged::default(),
+        timeline: 2,
+        kept: None,
+        history: None,
+        backup: None,
+        prepares_standbys: false,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_that_has_replayed_no_commit_is_restored_only_to_a_time_after_its_start() {
+    let rig = Rig::new();
+    let primary = rig.primary("a").await;
+    let admin = primary.admin(&rig).await;
+    let now = async || {
+        let sql = "SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint";
+        WallMs(admin.query_one(sql, &[]).await.unwrap().get::<_, i64>(0).unsigned_abs())
+    };
+    let before_mistake = now().await;
+    admin.batch_execute("CREATE TABLE mistake ()").await.unwrap();
+    let mut standby = rig.node_with("b", |options| {
+        options.settings.insert("recovery_min_apply_delay".to_owned(), "1h".to_owned());
+    });
+    standby.pg.clone_from(&primary.source(), false, &|_| ()).await.unwrap();
+    standby.pg.keep_delay(true);
+    standby.start(&StartAs::Standby { upstream: Some(primary.upstream_of("b")) }).await;
+    primary.streams_to("b").await;
+    // A checkpoint has its time in whole seconds.
+    let after_start = WallMs(now().await.0 + 1_000);
+    while now().await <= after_start {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    admin.batch_execute("SET synchronous_commit = local; CREATE TABLE later ()").await.unwrap();
+
+    let live = Arc::new(Postgres::new(primary.options.clone()).unwrap());
+    let mut staging = Staging::new(live, Arc::new(primary.handle()), "a".parse().unwrap());
+    let (source, early) = (standby.source(), restore_from_standby(before_mistake));
+    let plan = staging.check(&early, Some(&source)).await;
+    let built = staging.build(&early, Some(&source), &|_| ()).await;
+    for result in [plan, built.map(|(notes, _)| notes)] {
+        let why = result.unwrap_err().to_string();
+        assert!(why.contains("may already contain commits after the target time"), "{why}");
+    }
+    staging.tidy().await.unwrap();
+
+    let late = restore_from_standby(after_start);
+    let plan = staging.check(&late, Some(&source)).await.unwrap();
+    assert!(plan[0].contains("has replayed no commit") && !plan[0].contains("1970"), "{plan:?}");
+    let (notes, _) = staging.build(&late, Some(&source), &|_| ()).await.unwrap();
+    assert!(notes.iter().any(|note| note.contains("without a commit")), "{notes:?}");
+    staging.tidy().await.unwrap();
 }

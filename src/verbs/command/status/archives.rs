@@ -38,6 +38,10 @@ pub fn table(all: &BTreeMap<&String, &v1::Restorable>) -> Table {
             table.row([service.as_str(), "-", "-", none].map(str::to_owned));
             continue;
         };
+        if it.windows.is_empty() {
+            let unusable = format!("{} ago: damaged, or has tablespaces", age(backup));
+            table.row([service.as_str(), "-", "-", &unusable].map(str::to_owned));
+        }
         for window in &it.windows {
             let (from, to) = (text::second(window.from_ms), text::second(window.to_ms));
             table.row([(*service).clone(), from, to, format!("{} ago", age(backup))]);

@@ -16,7 +16,7 @@ const TABLES: &str = "DO $$ BEGIN FOR n IN 1..20 LOOP EXECUTE format(
     'CREATE TABLE t%s AS SELECT repeat(''x'', 900) FROM generate_series(1, 4000)', n); END LOOP; END $$";
 
 /// Returns what the agent has logged meanwhile.
-async fn reinit(site: &Site, at: usize) -> String {
+pub(super) async fn reinit(site: &Site, at: usize) -> String {
     let (seen, name) = (site.rig.log(at).len(), site.rig.name(at));
     well(&site.rig.cluster.verb(&["reinit", SERVICE, name.as_str(), "--yes", "--reason", "test"]));
     site.rig.redundant().await;

@@ -9,6 +9,7 @@ mod barman;
 mod clones;
 mod conformance;
 mod equal;
+mod evidence;
 mod guides;
 mod harmless;
 mod histories;

@@ -4,7 +4,7 @@ use regent_formats::Format;
 
 use super::bench::*;
 use crate::agent::instruct::{Rows, instruction};
-use crate::agent::messages::Instruction;
+use crate::agent::messages::{InstructedSettings, Instruction};
 use crate::authz::{Principal, Role};
 use crate::command::{Command, VerifyCommand};
 use crate::decide::roles::View;
@@ -16,7 +16,7 @@ use crate::role::FenceKind;
 use crate::spec::{Mode, ServiceSpec, VerifyPolicy};
 use crate::state::State;
 use crate::state::verification::Verification;
-use crate::state::version::RULED_OUT_LEVEL;
+use crate::state::version::{EVIDENCE_LEVEL, RULED_OUT_LEVEL};
 use crate::time::WallMs;
 use crate::verify::{Aspect, BUSY_ROWS, Difference, Effort, Findings, Headway, Omission};
 
@@ -191,6 +191,46 @@ fn a_difference_outlasts_a_cut_list_and_the_promotion_of_its_copy() {
 }
 
 #[test]
+fn backups_are_suspect_until_the_end_of_the_last_difference() {
+    for level in [EVIDENCE_LEVEL - 1, EVIDENCE_LEVEL] {
+        let mut bench = Bench::established_at(spec(Mode::Quorum), level);
+        assert_eq!(bench.told("c").backups_suspect_until, None);
+        let mut verify = |differences| {
+            bench.run(1_000);
+            bench.state.state_agent_levels(&service());
+            assert!(matches!(bench.verify(), Reply::Done { .. }));
+            bench.tell("a", found(differences, Vec::new()));
+            let ended_at = bench.verification().end.as_ref().map(|(_, at)| *at);
+            assert_eq!(bench.verification().last_repair.is_some(), level == EVIDENCE_LEVEL);
+            (ended_at, bench.told("c").backups_suspect_until)
+        };
+        let before = verify(Vec::new());
+        verify(vec![difference("b", Aspect::Rows)]);
+        let (repair, later) = (verify(Vec::new()), verify(Vec::new()));
+        // Below that level, any verification may have ended a difference.
+        let wanted = match level {
+            EVIDENCE_LEVEL => [None, repair.0, repair.0],
+            _ => [before.0, repair.0, later.0],
+        };
+        assert_eq!([before.1, repair.1, later.1], wanted, "level {level}");
+    }
+}
+
+#[test]
+fn no_declared_standby_is_a_clone_source_while_a_difference_is_known() {
+    let mut bench = Bench::verifying(spec(Mode::Quorum));
+    let source_count = |bench: &Bench| {
+        let settings = InstructedSettings { clone_sources: vec![name("b")], ..Default::default() };
+        let told = Instruction { settings: Some(settings), ..bench.told("c") };
+        told.clone_sources(&name("new")).len()
+    };
+    assert_eq!(source_count(&bench), 1);
+    bench.verify();
+    bench.tell("a", found(vec![difference("b", Aspect::Rows)], Vec::new()));
+    assert_eq!(source_count(&bench), 0);
+}
+
+#[test]
 fn the_policy_begins_a_verification_on_its_schedule_and_after_a_failover() {
     let (mut bench, mut decider) =
         (Bench::verifying(with_policy(60_000, false)), Verifications::default());
@@ -214,6 +254,12 @@ fn formats_of_verifications_are_read_and_written_as_each_release_did() {
     bench.verify();
     let omission = Omission { at: "c".into(), object: String::new(), why: "no".into() };
     bench.tell("a", found(vec![difference("b", Aspect::Rows)], vec![omission]));
+    let mut repaired = Bench::verifying(spec(Mode::Quorum));
+    for differences in [vec![difference("b", Aspect::Rows)], Vec::new()] {
+        repaired.verify();
+        repaired.tell("a", found(differences, Vec::new()));
+    }
+    let repaired = repaired.state;
     let decode = |bytes: &[u8]| State::decode_snapshot(bytes).map_err(|why| why.to_string());
     Format::new(
         env!("CARGO_MANIFEST_DIR"),
@@ -222,5 +268,5 @@ fn formats_of_verifications_are_read_and_written_as_each_release_did() {
         &decode,
     )
     .without(&["index", "by_owner", "mixer"])
-    .check_cases(vec![("verifications", bench.state)]);
+    .check_cases(vec![("verifications", bench.state), ("repaired", repaired)]);
 }

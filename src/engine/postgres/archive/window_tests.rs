@@ -1,0 +1,103 @@
+//! The restorable windows agree with the restore, and a clone uses only a backup that it can trust.
+
+use regent_core::time::WallMs;
+
+use super::catalog::Live;
+use super::route::{Route, Wanted};
+use super::tests::{FAILOVER, Listed, catalog, find};
+
+/// Backups in segments 3 and 6 of [`FAILOVER`].
+const SECOND: &str = "backup two 7 15 195 9000 0 000000010000000000000003 0/3000028 0/3000100";
+const THIRD: &str = "backup three 7 15 450 9000 0 000000030000000000000006 0/6000028 0/6000100";
+
+fn live() -> Live {
+    let histories = [(3, "1\t0/5000100\tno recovery target specified".to_owned())].into();
+    Live { system: 7, timeline: 3, segment_bytes: 16 << 20, histories, ..Live::default() }
+}
+
+fn without(list: &str, segment: u32) -> String {
+    let is_it = |line: &&str| line.starts_with("wal") && line.contains(&format!("{segment:016X} "));
+    list.lines().filter(|line| !is_it(line)).collect::<Vec<_>>().join("\n")
+}
+
+/// In milliseconds.
+fn windows(list: &str) -> Vec<(u64, u64)> {
+    let (catalog, known) = (catalog(list), &mut Default::default());
+    let mut found = catalog.coverage(&live(), 7);
+    futures::executor::block_on(catalog.read_ends(&mut found, &live(), (&mut Listed(list), known)));
+    found.restorable.windows.iter().map(|(from, to)| (from.0, to.0)).collect()
+}
+
+fn restore(list: &str, to_ms: u64) -> Result<Route, String> {
+    find(list, Wanted { to: Some(WallMs(to_ms)), ..Wanted::default() }, Some(&live()))
+}
+
+#[test]
+fn a_restore_accepts_every_moment_of_every_window() {
+    let whole = format!("{FAILOVER}\n{SECOND}\n{THIRD}");
+    let variants = [
+        whole.clone(),
+        format!("{whole}\ndamaged one a bad page"),
+        format!("{whole}\ndamaged three a bad page"),
+        whole.replace("195 9000 0", "195 9000 1"),
+        whole.replace("450 9000 0", "450 9000 1"),
+    ];
+    for lost in 0..32_u32 {
+        for variant in &variants {
+            let lost = (2..7).filter(|segment| (lost >> (segment - 2)) & 1 == 1);
+            let list = lost.fold(variant.clone(), |list, segment| without(&list, segment));
+            for (from, to) in windows(&list) {
+                for moment in (from..to).step_by(5_000).chain([to]) {
+                    let found = restore(&list, moment).map(|route| route.backup.damage);
+                    assert_eq!(found, Ok(None), "{moment} of {from} to {to} in\n{list}");
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn a_window_ends_before_the_last_commit_that_precedes_a_gap() {
+    let list = without(FAILOVER, 5);
+    assert_eq!(windows(&list), [(100_000, 289_999)]);
+    assert_eq!(windows(&list.replace("210 260 290", "stop")), [(100_000, 189_999)]);
+    assert_eq!(windows(&list.replace("210 260 290", "unreadable")), [(100_000, 100_000)]);
+}
+
+#[test]
+fn a_window_spans_no_gap_although_the_primary_has_no_status_files_left() {
+    let found = catalog(&without(&format!("{FAILOVER}\n{THIRD}"), 3)).coverage(&live(), 0);
+    assert_eq!(found.restorable.windows[0], (WallMs(100_000), WallMs(100_000)));
+}
+
+#[test]
+fn backups_that_a_restore_refuses_open_no_window() {
+    assert!(windows(&format!("{FAILOVER}\ndamaged one a bad page")).is_empty());
+    let list = FAILOVER.replace("100 9000 0", "100 9000 1");
+    assert!(windows(&list).is_empty());
+    assert!(restore(&list, 200_000).expect_err("a tablespace").contains("has tablespaces"));
+}
+
+#[test]
+fn a_backup_without_later_wal_is_restored_only_to_its_own_end() {
+    let list = without(&format!("{FAILOVER}\n{THIRD}"), 3);
+    assert_eq!(windows(&list), [(100_000, 100_000), (450_000, 500_000)]);
+    let route = restore(&list, 100_000).expect("its own end");
+    assert!(route.may_end_with_backup && route.caveats[0].contains("ends with that backup"));
+    assert_eq!((route.segments, route.last_archived), ((2, 2), 2));
+    let why = restore(&list, 100_001).expect_err("a later moment");
+    assert!(why.contains("1970-01-01T00:01:40.000Z restores that backup"), "{why}");
+    assert!(restore(&without(&list, 2), 100_000).is_err(), "the backup needs its own WAL");
+}
+
+#[test]
+fn a_clone_uses_no_backup_from_before_the_last_repair() {
+    let catalog = catalog(&format!("{FAILOVER}\n{THIRD}"));
+    let backup = |repair_ms: Option<u64>| {
+        let route =
+            catalog.route_to_primary((7, live().line()), 16 << 20, 0, repair_ms.map(WallMs));
+        route.ok().map(|route| route.backup.id)
+    };
+    let three = Some("three".to_owned());
+    assert_eq!([None, Some(449_999), Some(450_000)].map(backup), [three.clone(), three, None]);
+}

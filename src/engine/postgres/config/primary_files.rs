@@ -1,0 +1,117 @@
+//! The primary's configuration files and certificates, for a clone whose data comes from another source.
+//!
+//! A backup has the files from the time when it was taken, and a standby has those of its own host. A clone
+//! must not start with either, because they would take effect for the application after a role change. The
+//! primary's files replace them, and [`host_files::put_back`] then adds those that this host has kept.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::host_files::{self, MAX_BYTES, MAX_FILES};
+use crate::error::{DiskError, SqlError};
+use crate::orders::Source;
+use crate::postgres::connection::link::{Link, get};
+use crate::postgres::options::Options;
+use crate::postgres::pgdata::durable::{self, Owner};
+
+const QUESTION: Duration = Duration::from_secs(10);
+
+/// The files that [`host_files`] would list on the primary, by their paths in the data directory.
+pub(crate) struct PrimaryFiles {
+    dirs: Vec<PathBuf>,
+    files: BTreeMap<PathBuf, Vec<u8>>,
+}
+
+/// An entry of a directory on the primary.
+struct Entry {
+    name: String,
+    is_dir: bool,
+    bytes: u64,
+}
+
+/// An SQL expression for a path, which may contain any character.
+fn sql_text(path: &str) -> String {
+    let hex = path.bytes().fold(String::new(), |mut hex, byte| {
+        let _ = write!(hex, "{byte:02x}");
+        hex
+    });
+    format!("convert_from(decode('{hex}', 'hex'), 'UTF8')")
+}
+
+async fn entries(link: &Link, dir: &str) -> Result<Vec<Entry>, SqlError> {
+    let dir = sql_text(dir);
+    let sql = format!(
+        "SELECT name, stat.isdir, stat.size
+         FROM pg_ls_dir({dir}, true, false) AS name, pg_stat_file({dir} || '/' || name, true) AS stat
+         WHERE stat.size IS NOT NULL AND name NOT LIKE '.s.PGSQL.%' ORDER BY name"
+    );
+    let rows = link.rows("list the primary's files", &sql, Instant::now() + QUESTION).await?;
+    let entry = |row| {
+        let bytes = get::<i64>(row, "size")?.unsigned_abs();
+        Ok(Entry { name: get(row, "name")?, is_dir: get(row, "isdir")?, bytes })
+    };
+    rows.iter().map(entry).collect()
+}
+
+impl PrimaryFiles {
+    /// Reads the files through the primary's server.
+    pub async fn read(options: &Options, primary: &Source) -> Result<Self, SqlError> {
+        let link = Link::reach(options, primary, QUESTION, Instant::now() + QUESTION).await?;
+        let mut found = Self { dirs: Vec::new(), files: BTreeMap::new() };
+        let is_small = |entry: &Entry| !entry.is_dir && entry.bytes <= MAX_BYTES;
+        for entry in entries(&link, ".").await? {
+            if entry.is_dir && host_files::is_own_dir(&entry.name) {
+                let inside = entries(&link, &entry.name).await?;
+                for file in inside.into_iter().filter(is_small).take(MAX_FILES) {
+                    found.add(&link, &format!("{}/{}", entry.name, file.name), file.bytes).await?;
+                }
+                found.dirs.push(entry.name.into());
+            } else if is_small(&entry) && host_files::is_own(&entry.name) {
+                found.add(&link, &entry.name, entry.bytes).await?;
+            }
+        }
+        Ok(found)
+    }
+
+    async fn add(&mut self, link: &Link, path: &str, bytes: u64) -> Result<(), SqlError> {
+        // A named pipe also has the size 0, and reading it would block.
+        let content = if bytes == 0 {
+            Some(Vec::new())
+        } else {
+            let path = sql_text(path);
+            let sql = format!("SELECT pg_read_binary_file({path}, 0, {MAX_BYTES}, true) AS bytes");
+            get(
+                &link.row("read the primary's files", &sql, Instant::now() + QUESTION).await?,
+                "bytes",
+            )?
+        };
+        self.files.extend(content.map(|content| (path.into(), content)));
+        Ok(())
+    }
+
+    /// Replaces the small files of the clone in `dir`, and removes those that the primary does not have.
+    pub fn install(&self, options: &Options, dir: &Path, owner: Owner) -> Result<(), DiskError> {
+        // A link of this host leads out of the data directory, to files that a clone must not change.
+        let kept = options.state_dir.join(host_files::DIR);
+        let is_linked = |path: &Path| {
+            let mut parts = path.ancestors().filter(|part| !part.as_os_str().is_empty());
+            parts.any(|part| dir.join(part).is_symlink() || kept.join(part).is_symlink())
+        };
+        for path in host_files::list(dir)? {
+            if !self.files.contains_key(&path) && !is_linked(&path) {
+                durable::remove(&dir.join(path))?;
+            }
+        }
+        for path in self.dirs.iter().filter(|path| !is_linked(path)) {
+            durable::make_dir(&dir.join(path), owner)?;
+        }
+        for (path, content) in self.files.iter().filter(|(path, _)| !is_linked(path)) {
+            durable::replace(&dir.join(path), content, owner, regent_files::Flush::Content)?;
+        }
+        Ok(())
+    }
+}

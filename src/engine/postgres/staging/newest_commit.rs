@@ -1,0 +1,113 @@
+//! The check that a restored copy contains no commit after its target time (R7).
+//!
+//! PostgreSQL stops before the first commit that is later than the target, but it does not check the state
+//! from which it starts. If that state is already too late, the replay stops at once and reports success.
+
+use std::time::Duration;
+
+use regent_core::calendar::utc;
+use regent_core::time::WallMs;
+use tokio::time::Instant;
+
+use super::error::refused;
+use super::place::Copy;
+use super::server::Server;
+use crate::capability::StageError;
+use crate::orders::Source;
+use crate::postgres::connection::link::{Link, get};
+use crate::postgres::options::Options;
+use crate::postgres::pgdata::pg_control;
+use crate::postgres::times;
+
+const QUESTION: Duration = Duration::from_secs(10);
+/// NULL if the server has replayed no commit since its start.
+const LAST_COMMIT_MS: &str =
+    "ceil(extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000)::bigint";
+/// A checkpoint records its time in whole seconds, rounded down.
+const CHECKPOINT_ROUNDING_MS: u64 = 1_000;
+
+/// What is known about the newest commit in a copy of the database.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum NewestCommit {
+    /// The server has replayed a commit of this time.
+    At(WallMs),
+    /// The server has replayed no commit, and the state from which it started is not later than this time.
+    NotAfter(WallMs),
+}
+
+impl NewestCommit {
+    /// The time after which the copy has no commit.
+    pub fn bound(self) -> WallMs {
+        let (Self::At(at) | Self::NotAfter(at)) = self;
+        at
+    }
+
+    /// Of a running standby.
+    pub async fn of_standby(options: &Options, standby: &Source) -> Result<Self, StageError> {
+        let by = Instant::now() + QUESTION;
+        let link = Link::reach(options, standby, QUESTION, by).await?;
+        let sql = format!(
+            "SELECT pg_is_in_recovery() AS is_standby, {LAST_COMMIT_MS} AS commit_ms,
+               (extract(epoch FROM checkpoint_time) * 1000)::bigint AS checkpoint_ms
+             FROM pg_control_checkpoint()"
+        );
+        let row = link.row("ask the delayed standby", &sql, by).await?;
+        if !get::<bool>(&row, "is_standby")? {
+            return Err(refused("that instance is the primary"));
+        }
+        let checkpoint_ms = get::<i64>(&row, "checkpoint_ms")?.unsigned_abs();
+        Ok(match get::<Option<i64>>(&row, "commit_ms")? {
+            Some(ms) => Self::At(WallMs(ms.unsigned_abs())),
+            None => Self::NotAfter(WallMs(checkpoint_ms + CHECKPOINT_ROUNDING_MS)),
+        })
+    }
+
+    /// Of a backup that has been written into `copy` and is not replayed yet. The backup program's time may
+    /// come from another host's clock, so the checkpoint in the control file counts too.
+    pub async fn of_backup(copy: &Copy, ended: WallMs) -> Result<Self, StageError> {
+        let fields = pg_control::fields(&copy.options.data_dir, &copy.programs).await?;
+        let checkpoint = fields
+            .get("Time of latest checkpoint")
+            .and_then(|text| times::from_control_file(text))
+            .ok_or_else(|| refused("the time of the backup's checkpoint cannot be read"))?;
+        Ok(Self::NotAfter(ended.max(checkpoint)))
+    }
+
+    /// Of a copy that was in this state, and that `server` has replayed since.
+    pub async fn after_replay(self, server: &Server) -> Result<Self, StageError> {
+        let answer = server.psql.run("postgres", &format!("SELECT {LAST_COMMIT_MS}")).await?;
+        if answer.is_empty() {
+            return Ok(self);
+        }
+        let unreadable = |_| refused(format!("{answer:?} is not the time of a commit"));
+        answer.parse().map(|ms| Self::At(WallMs(ms))).map_err(unreadable)
+    }
+
+    /// Fails unless `what`, such as "the delayed standby", is known to have no commit after `target`.
+    pub fn demand_not_after(self, target: WallMs, what: &str) -> Result<(), StageError> {
+        let (at, target_text) = (utc(self.bound()), utc(target));
+        match self {
+            _ if self.bound() <= target => Ok(()),
+            Self::At(_) => Err(refused(format!(
+                "{what} has already replayed a commit of {at}, after the target time {target_text}"
+            ))),
+            Self::NotAfter(_) => Err(refused(format!(
+                "{what} may already contain commits after the target time {target_text}: it has \
+                 replayed no commit, and it started from a state as late as {at}"
+            ))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_passes_only_if_its_last_commit_or_its_start_is_not_after_the_target() {
+        for state in [NewestCommit::At, NewestCommit::NotAfter] {
+            let passes = |ms| state(WallMs(ms)).demand_not_after(WallMs(5_000), "it").is_ok();
+            assert_eq!([4_999, 5_000, 5_001].map(passes), [true, true, false]);
+        }
+    }
+}
