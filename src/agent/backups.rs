@@ -9,7 +9,7 @@ use regent_core::role::condition::ConditionKind;
 use regent_core::role::observe::Run;
 use regent_engine::{ArchiveSurvey, Archiver, ServerProcess};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::beat::Beat;
 use crate::cutover::Situation;
@@ -28,6 +28,9 @@ const NOTICE: Duration = Duration::from_secs(2);
 const BACKUP_AGAIN: Duration = Duration::from_secs(600);
 /// The last WAL of replaced data is reported as missing after this long, also if the backup program hangs.
 const KEPT_WITHIN: Duration = Duration::from_secs(120);
+/// How long a switchover waits to learn whether the archive has the next timeline, and then for a survey.
+const PROBE_WITHIN: Duration = Duration::from_secs(3);
+const SURVEY_WITHIN: Duration = Duration::from_secs(20);
 
 /// Reports when archiving fails on a primary, whoever has set it up. With a backup program, it first prepares
 /// the archive each time that this instance becomes primary.
@@ -129,7 +132,7 @@ async fn archive_kept(engine: &dyn Archiver, tell: impl Fn(Option<String>)) {
     };
     loop {
         let mut attempt = engine.archive_kept();
-        let result = match tokio::time::timeout(KEPT_WITHIN, &mut attempt).await {
+        let result = match timeout(KEPT_WITHIN, &mut attempt).await {
             Ok(result) => result,
             Err(_) => {
                 lacks("the backup program has not finished");
@@ -164,6 +167,7 @@ fn tell_findings(
         (ConditionKind::ArchiveGap, gap.map(|gap| format!("{gap}; {remedy}"))),
         (ConditionKind::BackupDamaged, found.damage.clone()),
         (ConditionKind::ArchiveUnreadable, found.unreadable.clone()),
+        (ConditionKind::ArchiveForeign, found.foreign.clone()),
     ] {
         let _ = reports.send(Report::Condition(kind, detail));
     }
@@ -200,6 +204,25 @@ async fn survey(
     }
 }
 
+/// Before a switchover: reports a timeline that has appeared since the last survey, so that the grant skips
+/// its number (D9). An archive that is slow or down must not prevent the switchover.
+pub(crate) async fn report_new_timelines(
+    engine: &dyn Archiver,
+    reports: &mpsc::UnboundedSender<Report>,
+) {
+    if timeout(PROBE_WITHIN, engine.has_next_timeline()).await != Ok(true) {
+        return;
+    }
+    let Ok(Ok(found)) = timeout(SURVEY_WITHIN, engine.survey_archive()).await else {
+        tracing::warn!(
+            "the archive has a later timeline and cannot be listed; continuing the switchover"
+        );
+        return;
+    };
+    let _ = reports.send(Report::Condition(ConditionKind::ArchiveForeign, found.foreign));
+    let _ = reports.send(Report::Restorable(Some(found.restorable)));
+}
+
 /// Takes a backup while the archive does not lead to the present data. `failure` gets the last error.
 async fn close_gaps(
     engine: &dyn Archiver,
@@ -221,7 +244,7 @@ async fn close_gaps(
         };
         (*failure.lock(), backoff) = (error, (pause * 2).min(BACKUP_AGAIN));
         let closed = async { has_gap.wait_for(|has_gap| !has_gap).await.is_ok() };
-        if tokio::time::timeout(pause, closed).await.is_ok() {
+        if timeout(pause, closed).await.is_ok() {
             (*failure.lock(), backoff) = (None, LOOK);
         }
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use regent_core::id::Revision;
-use regent_engine::{Engine, SqlError};
+use regent_engine::{Archiver, Engine, SqlError};
 use tokio::sync::{mpsc, watch};
 
 use crate::report::Report;
@@ -22,9 +22,10 @@ const ROUNDS: usize = 3;
 /// After one that failed.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Checkpoints for each switchover that is announced.
+/// Checkpoints for each switchover that is announced. With a backup program, it also looks at the `archive`.
 pub async fn checkpoint(
     engine: Arc<dyn Engine>,
+    archive: Option<Arc<dyn Archiver>>,
     mut announced: watch::Receiver<Option<Revision>>,
     reports: mpsc::UnboundedSender<Report>,
 ) {
@@ -35,8 +36,15 @@ pub async fn checkpoint(
             }
             continue;
         };
+        let prepare = async {
+            // The checkpoint comes last, so that little is left to write at the stop.
+            if let Some(archive) = &archive {
+                crate::backups::report_new_timelines(archive.as_ref(), &reports).await;
+            }
+            write(engine.as_ref()).await
+        };
         let written = tokio::select! {
-            written = write(engine.as_ref()) => written,
+            written = prepare => written,
             changed = announced.changed() => match changed {
                 Ok(()) => continue,
                 Err(_) => return,

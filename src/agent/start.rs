@@ -191,7 +191,8 @@ async fn assemble(
         suspect,
         reports.clone(),
     )));
-    tasks.spawn(erased(prepare::checkpoint(engine.clone(), announced, reports.clone())));
+    let archive = config.backup.is_some().then(|| postgres.clone() as _);
+    tasks.spawn(erased(prepare::checkpoint(engine.clone(), archive, announced, reports.clone())));
     tasks.spawn(erased(crate::slots::copy(engine.clone(), beat.clone(), looked_after.clone())));
     let runs = looked_after.clone();
     tasks.spawn(erased(crate::relays::keep_slots(engine.clone(), runs.clone(), reports.clone())));

@@ -182,6 +182,12 @@ pub struct Staged {
     /// The extensions that its databases use.
     #[n(4)]
     pub extensions: Vec<String>,
+    /// Of the restore of a new service: another server is still writing into the archive that the copy would
+    /// write into (R11). `None`: the builder did not have to look. It travels in its own field of the agent's
+    /// message, because older coordinators read the other fields by position.
+    #[serde(skip)]
+    #[n(5)]
+    pub is_archive_in_use: Option<bool>,
 }
 
 /// What an agent is told.
@@ -220,6 +226,11 @@ pub struct CutoverOrder {
     /// does.
     #[serde(skip)]
     pub prepares_standbys: bool,
+    /// The service had a primary when the cutover began. `None`: the feature level is below 20, so the
+    /// coordinators neither say this nor understand [`Staged::is_archive_in_use`]. It travels as `history`
+    /// does.
+    #[serde(skip)]
+    pub had_primary: Option<bool>,
 }
 
 /// What became of an agent's part in a stage.
@@ -288,6 +299,14 @@ impl CutoverOrder {
 }
 
 impl CutoverReport {
+    /// [`Staged::is_archive_in_use`], if the report describes a copy.
+    pub const fn is_archive_in_use(&self) -> Option<bool> {
+        match &self.said {
+            Said::Done { staged: Some(staged), .. } => staged.is_archive_in_use,
+            _ => None,
+        }
+    }
+
     /// The bytes that an agent sends.
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_stdvec(self).expect("a report has no type postcard refuses")

@@ -62,6 +62,9 @@ pub const MAX_NODES: usize = 1_024;
 pub const MAX_OPERATIONS_PER_SERVICE: usize = 32;
 /// Phases in an operation's history; an operation that asks people again and again ends here.
 pub const MAX_PHASES: usize = 64;
+/// How far above the primary's timeline a timeline of the archive is still skipped. A promotion writes one
+/// file for each skipped number, so a stray file with a huge number must not delay a failover.
+pub const MAX_SKIPPED_TIMELINES: u32 = 1_000;
 /// Sync sets of a service that are not covered yet: each change adds one until the primary covers.
 pub const MAX_UNCOVERED_SETS: usize = 64;
 /// Watermarks remembered of a primary. At two renewals a second they cover some fifteen seconds of

@@ -59,7 +59,7 @@ pub fn text(service: &str, now: &Published, restorable: Option<&Restorable>) -> 
     say("regent_agent_fence_slowest_milliseconds", slowest, now.slowest_fence_ms);
     let budget = "The time that is set aside for a fence";
     say("regent_agent_fence_budget_milliseconds", budget, now.fence_budget_ms);
-    if let Some(Restorable { windows, newest_backup }) = restorable {
+    if let Some(Restorable { windows, newest_backup, .. }) = restorable {
         let (from, to) = windows.last().copied().unwrap_or_default();
         let first = "The first moment of the newest window to which the service can be restored; 0: \
           there is none";
@@ -165,6 +165,7 @@ mod tests {
             Some(&Restorable {
                 windows: vec![(WallMs(5_000), WallMs(9_000))],
                 newest_backup: None,
+                highest_timeline: None,
             }),
         );
         for line in [

@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use regent_core::role::observe::Run;
 use regent_core::time::WallMs;
-use regent_engine::postgres::{Backup, Breach, Listing, Postgres};
+use regent_engine::postgres::{Backup, Breach, Listing, Postgres, Retention};
 use regent_engine::{ChangeError, DiskError};
 use tokio::sync::watch;
 
@@ -136,23 +136,30 @@ async fn take(postgres: &Postgres, unless_after: Option<WallMs>) -> Result<Taken
     if !postgres.is_primary().await? {
         return Ok(Taken::NotPrimary);
     }
-    let newest = || async move {
-        let all = postgres.backups().await?.into_iter();
-        Ok::<_, ChangeError>(all.filter(|(_, leads)| *leads).map(|(backup, _)| backup).next_back())
+    let newest = |all: &[(Backup, bool)]| {
+        all.iter().rfind(|(_, leads)| *leads).map(|(backup, _)| backup.clone())
     };
+    let is_recent = |backup: &Backup| unless_after.is_some_and(|at| backup.ended > at);
     // A backup that runs now may be the recent one.
     drop(postgres.backup_turn().await?);
     // An archive that is not prepared yet cannot be listed. A damaged backup counts as recent: the next one
     // would have the same damage, and retention would remove a clean one for it.
-    let before = newest().await.ok().flatten();
-    if let Some(recent) = before.as_ref().filter(|it| unless_after.is_some_and(|at| it.ended > at))
-    {
+    let all = postgres.backups().await.unwrap_or_default();
+    let before = newest(&all);
+    if let Some(recent) = before.as_ref().filter(|it| is_recent(it)) {
         return Ok(Taken::Recent(recent.clone()));
     }
-    let warnings = postgres.back_up_with_warnings().await?;
+    // If a recent backup exists, this one is not due by the schedule, but only because of a gap or a cutover.
+    let retention = match all.iter().any(|(backup, _)| is_recent(backup)) {
+        true => Retention::Skip,
+        false => Retention::Apply,
+    };
+    let warnings = postgres.back_up_with_warnings(retention).await?;
     let unlisted =
         regent_engine::DiskError::Setting("the backup program lists no new backup".to_owned());
-    let mut backup = newest().await?.filter(|it| Some(it) != before.as_ref()).ok_or(unlisted)?;
+    let mut backup = newest(&postgres.backups().await?)
+        .filter(|it| Some(it) != before.as_ref())
+        .ok_or(unlisted)?;
     backup.warnings = warnings;
     Ok(Taken::New(backup))
 }

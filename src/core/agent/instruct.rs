@@ -8,7 +8,7 @@ use super::messages::{InstructedSettings, Instruction};
 use crate::cutover::CutoverOrder;
 use crate::decide::roles::expected;
 use crate::effect::Change;
-use crate::id::{Incarnation, InstanceName, Revision, ServiceName, SessionId};
+use crate::id::{Epoch, Incarnation, InstanceName, Revision, ServiceName, SessionId};
 use crate::reason;
 use crate::site::SiteOrder;
 use crate::spec::{CoordinatorLoss, Mode, ServiceSpec};
@@ -22,7 +22,9 @@ use crate::state::role::row::{Operation, ServiceRole};
 use crate::state::service::Service;
 use crate::state::upkeep::Upkeep;
 use crate::state::verification::Verifications;
-use crate::state::version::{ANNEX_LEVEL, PERMITS_LEVEL, RARE_LEVEL, RELAYS_LEVEL, REST_LEVEL};
+use crate::state::version::{
+    ANNEX_LEVEL, EVIDENCE_LEVEL, PERMITS_LEVEL, RARE_LEVEL, RELAYS_LEVEL, REST_LEVEL,
+};
 use crate::time::{Micros, WallMs};
 use crate::timing::{Timing, TtlAsk};
 use crate::verify::VerifyOrder;
@@ -154,6 +156,8 @@ pub fn instruction(
                 && annex
                     .as_ref()
                     .is_some_and(|it| role.instances.keys().all(|one| it.knows(one, RELAYS_LEVEL))),
+            had_primary: (rows.feature_level >= EVIDENCE_LEVEL)
+                .then(|| row.epoch != Epoch::NONE && row.epoch.incarnation == rows.at.0.counter),
             ..row.order_for(instance)
         }),
         stream_names: names.unwrap_or_default(),

@@ -345,6 +345,13 @@ pub enum RoleCommand {
         #[n(2)]
         waited_ms: u64,
     },
+    /// The archive has this timeline, so no later grant may use its number or a lower one (D9).
+    #[n(34)]
+    #[serde(skip)]
+    SkipTimeline {
+        #[n(0)]
+        timeline: u32,
+    },
 }
 
 impl RoleCommand {
@@ -381,7 +388,9 @@ impl RoleCommand {
             | Self::CastVote { .. } => REGIONS_LEVEL,
             Self::RecordHistory { .. } => ENGINES_LEVEL,
             Self::ChooseRelays { .. } => RELAYS_LEVEL,
-            Self::FenceFormer { .. } | Self::OutwaitFormer { .. } => EVIDENCE_LEVEL,
+            Self::FenceFormer { .. } | Self::OutwaitFormer { .. } | Self::SkipTimeline { .. } => {
+                EVIDENCE_LEVEL
+            }
             Self::PlanToRegion { .. } => ANNEX_LEVEL,
             Self::HoldBack { .. } => DRILLS_LEVEL,
             Self::CloseRoutes { .. } => DRAIN_LEVEL,
@@ -412,6 +421,7 @@ impl RoleCommand {
             Self::ConfirmCovered { .. } => "role.covered",
             Self::RecordHistory { .. } => "role.history",
             Self::ChooseRelays { .. } => "role.relays",
+            Self::SkipTimeline { .. } => "role.timeline",
             Self::RecordPromotion { .. } => "role.promoted",
             Self::AdvanceOperation { .. } => "operation.advance",
             Self::OpenApproval { .. } | Self::AskPeople { .. } => "approval.open",

@@ -88,6 +88,8 @@ pub enum ConditionKind {
     BackupDamaged,
     /// The backup program cannot read a part of the archive, such as one of two repositories.
     ArchiveUnreadable,
+    /// A server that is not part of the service, such as a restored copy, has written into its archive.
+    ArchiveForeign,
     /// A trial login to another instance fails, by TLS or by its password. This one could not follow it.
     PeerRefuses,
     /// A trial login to another instance gets no answer.
@@ -140,6 +142,7 @@ worded!(ConditionKind {
     DatabaseReadOnly = "database_read_only",
     BackupDamaged = "backup_damaged",
     ArchiveUnreadable = "archive_unreadable",
+    ArchiveForeign = "archive_foreign",
     PeerRefuses = "peer_refuses",
     PeerUnreachable = "peer_unreachable",
     RpoBlocks = "rpo_blocks",

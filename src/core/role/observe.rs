@@ -169,6 +169,9 @@ pub struct Restorable {
     pub windows: Vec<(WallMs, WallMs)>,
     /// The end of the newest of these backups.
     pub newest_backup: Option<WallMs>,
+    /// The highest timeline that the archive has for the present system, whichever server wrote it. `None`:
+    /// there is none, or the agent is of an older release.
+    pub highest_timeline: Option<u32>,
 }
 
 /// A fencer, as its agent knows it; for people.

@@ -20,6 +20,8 @@ pub struct ArchiveSurvey {
     pub damage: Option<String>,
     /// The parts of the archive that cannot be read. They may fill a gap, so none is reported.
     pub unreadable: Option<String>,
+    /// What another server has written into the archive, unless an operator has acknowledged it.
+    pub foreign: Option<String>,
     /// The data has recorded that it has an archive, so no other host will begin one.
     pub is_recorded: bool,
 }
@@ -49,7 +51,11 @@ pub trait Archiver: Send + Sync {
     /// When the backup program fails.
     async fn survey_archive(&self) -> Result<ArchiveSurvey, DiskError>;
 
-    /// Takes a base backup.
+    /// Whether the archive has a timeline that the next promotion is likely to take. It is much faster than a
+    /// survey.
+    async fn has_next_timeline(&self) -> bool;
+
+    /// Takes a base backup that expires no other backup.
     ///
     /// # Errors
     /// When the backup program fails.

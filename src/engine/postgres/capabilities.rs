@@ -203,6 +203,7 @@ impl Archiver for Postgres {
     async fn prepare_archive(&self) -> Result<usize, DiskError>;
     async fn archive_kept(&self) -> Result<usize, DiskError>;
     async fn survey_archive(&self) -> Result<ArchiveSurvey, DiskError>;
+    async fn has_next_timeline(&self) -> bool;
     async fn back_up(&self) -> Result<(), DiskError>;
     async fn last_backup(&self) -> String;
     async fn archive_leftovers(&self, present: &HistoryFile) -> Result<usize, DiskError>;

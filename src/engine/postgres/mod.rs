@@ -46,7 +46,7 @@ mod wal;
 
 pub use crate::capability::Served;
 pub use crate::orders::DeclaredSettings;
-pub use archive::{Backup, Breach, Listing};
+pub use archive::{Backup, Breach, Listing, Retention};
 pub use auth::ssl::TlsFiles;
 pub use catalog::Catalog;
 pub use connection::{dsn, probe_table};

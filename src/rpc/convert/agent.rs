@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use regent_core::command::Request;
-use regent_core::cutover::{CutoverOrder, CutoverReport};
+use regent_core::cutover::{CutoverOrder, CutoverReport, Said};
 use regent_core::id::{Incarnation, InstanceName, Revision, ServiceName};
 use regent_core::role::lineage::{Branch, HistoryName, Lineage};
 use regent_core::role::observe::Observation;
@@ -171,7 +171,11 @@ pub fn agent_out(message: &FromAgent) -> v1::AgentMessage {
                 }),
             };
             let request = request.map(request_out);
-            M::Ask(v1::Ask { number: *number, request, what: Some(what) })
+            let archive_in_use = match ask {
+                Ask::Cutover(report) => report.is_archive_in_use(),
+                _ => None,
+            };
+            M::Ask(v1::Ask { number: *number, request, what: Some(what), archive_in_use })
         }
         FromAgent::Observation(seen) => M::Observation(observation_out(seen)),
     };
@@ -201,7 +205,13 @@ pub fn agent_in(instance: &InstanceName, message: v1::AgentMessage) -> Result<Fr
         Some(M::Ask(ask)) => {
             let number = positive("ask.number", ask.number)?;
             let id = request("ask.request", ask.request)?;
-            Ok(FromAgent::Ask(number, ask_in(instance, ask.what)?, id))
+            let mut what = ask_in(instance, ask.what)?;
+            if let Ask::Cutover(report) = &mut what
+                && let Said::Done { staged: Some(staged), .. } = &mut report.said
+            {
+                staged.is_archive_in_use = ask.archive_in_use;
+            }
+            Ok(FromAgent::Ask(number, what, id))
         }
         Some(M::Checked(checked)) => Ok(FromAgent::Checked(upkeep::checked_in(checked))),
         Some(M::Keys(keys)) => Ok(FromAgent::Keys(Revision(keys.id), verify::keys_in(keys))),
@@ -346,6 +356,7 @@ pub fn instruction_out(told: &Instruction, node: u64) -> v1::CoordinatorMessage 
         has_differences: told.has_differences,
         backups_suspect_until_ms: told.backups_suspect_until.map(|at| at.0),
         prepares_standbys: told.cutover.as_ref().is_some_and(|it| it.prepares_standbys),
+        cutover_had_primary: told.cutover.as_ref().and_then(|it| it.had_primary),
         restore_backup: told.cutover.as_ref().and_then(|it| it.backup.clone()).unwrap_or_default(),
         verify: told.verify.as_ref().map(verify::order_out),
         differs: told.differs.clone().unwrap_or_default(),
@@ -410,7 +421,7 @@ fn instruction_in(told: v1::Instruction) -> Result<Instruction, Invalid> {
     let spec = spec_in(told.spec.ok_or_else(|| not_set("spec"))?);
     let site = (!told.site.is_empty()).then(|| SiteOrder::decode(&told.site));
     let history = super::cutovers::history_in("restore_history", &told.restore_history)?;
-    let prepares_standbys = told.prepares_standbys;
+    let (prepares_standbys, had_primary) = (told.prepares_standbys, told.cutover_had_primary);
     let backup = Some(told.restore_backup).filter(|it| !it.is_empty());
     let named = |(of, name): (String, String)| Ok((instance_name("stream_names", &of)?, name));
     Ok(Instruction {
@@ -440,6 +451,7 @@ fn instruction_in(told: v1::Instruction) -> Result<Instruction, Invalid> {
                     history,
                     backup,
                     prepares_standbys,
+                    had_primary,
                     ..it
                 })
             })

@@ -144,6 +144,7 @@ pub fn restorable_out(it: &Restorable) -> v1::Restorable {
     v1::Restorable {
         windows: it.windows.iter().map(window).collect(),
         newest_backup_ms: it.newest_backup.map(|at| at.0),
+        highest_timeline: it.highest_timeline,
     }
 }
 
@@ -173,6 +174,7 @@ fn restorable_in(it: v1::Restorable) -> Restorable {
     Restorable {
         windows: newest.map(|it| (WallMs(it.from_ms), WallMs(it.to_ms))).collect(),
         newest_backup: it.newest_backup_ms.map(WallMs),
+        highest_timeline: it.highest_timeline,
     }
 }
 

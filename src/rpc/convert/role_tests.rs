@@ -233,6 +233,7 @@ fn observation() -> impl Strategy<Value = Observation> {
         restorable: (texts.3[0] % 3 == 0).then(|| regent_core::role::observe::Restorable {
             windows: vec![(regent_core::time::WallMs(1), regent_core::time::WallMs(2))],
             newest_backup: Some(regent_core::time::WallMs(1)),
+            highest_timeline: Some(3),
         }),
         lowers: texts.3[1] % 2 == 0,
     })

@@ -152,6 +152,7 @@ const fn code_of(code: Code) -> &'static str {
             | Kind::ArchiveGap
             | Kind::BackupDamaged
             | Kind::ArchiveUnreadable
+            | Kind::ArchiveForeign
             | Kind::CertificateExpires,
         ) => code.as_str(),
         _ => "service_degraded",

@@ -18,6 +18,7 @@
 //!           └─ the policy awaits routers ──> CloseRoutes ── they have left, or time is up ──> the same
 //! fence open ── receipts ──> Cut, Fetch, AskPeople, LapseHold, BeginHook, GrantRole; or CloseFence, TakeOver
 //! granted ── promoted, standbys back ──> AdvanceOperation
+//! the archive has a timeline that a grant could use ──> SkipTimeline
 //! a cutover is open ── an agent is lost ──> GiveUp, or Grant after the swap
 //! work is open, or a stream has a former name ── the stop check ──> Permit ── done ──> Advance
 //! the primary's host shuts down ──> PlanSwitchover
@@ -54,6 +55,7 @@ mod staged;
 mod standbys;
 #[cfg(test)]
 mod tests;
+mod timelines;
 mod upkeep;
 pub mod verdict;
 mod watch;
@@ -369,7 +371,7 @@ impl Look<'_> {
         self.note_renewal();
         self.note_ends();
         self.note_attempt();
-        if let Some(action) = self.cutover() {
+        if let Some(action) = self.skip_timeline().or_else(|| self.cutover()) {
             return action;
         }
         if let Some(over) = self.hook_is_overdue() {

@@ -5,6 +5,7 @@ mod abroad;
 mod alerts;
 mod answers;
 mod approvals;
+mod archives;
 mod asking;
 mod barred;
 mod bench;

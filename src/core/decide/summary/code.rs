@@ -106,9 +106,10 @@ const fn of_condition(kind: ConditionKind) -> (Severity, Option<AlertKind>) {
             return (Severity::Ok, None);
         }
         Kind::DatabaseReadOnly | Kind::ConnectionsFull => (Critical, AlertKind::ClientsRefused),
-        Kind::ArchiveFails | Kind::BackupDamaged | Kind::ArchiveUnreadable => {
-            (Critical, AlertKind::Archive)
-        }
+        Kind::ArchiveFails
+        | Kind::BackupDamaged
+        | Kind::ArchiveUnreadable
+        | Kind::ArchiveForeign => (Critical, AlertKind::Archive),
         Kind::ArchiveGap => (Warning, AlertKind::Archive),
         Kind::CertificateExpires => (Warning, AlertKind::Certificate),
         Kind::DiskFull => (Critical, AlertKind::Degraded),

@@ -154,6 +154,7 @@ impl Evidence<'_> {
             ConditionKind::DiskFull => reason!(next_make_room),
             ConditionKind::ArchiveFails => reason!(next_repair_archive),
             ConditionKind::ArchiveUnreadable => reason!(next_repair_repository),
+            ConditionKind::ArchiveForeign => reason!(next_stop_foreign_writer),
             ConditionKind::BackupDamaged => reason!(next_replace_damaged, service = self.spec.name),
             ConditionKind::CertificateExpires => reason!(next_renew_certificate),
             _ => Reason::NONE,

@@ -19,7 +19,7 @@ use super::journal::Draft;
 use super::role::{self, by_cluster, cutover as roles};
 use super::service::Service;
 use super::tables::Tables;
-use super::version::{ANNEX_LEVEL, BACKUP_LEVEL, CUTOVERS_LEVEL};
+use super::version::{ANNEX_LEVEL, BACKUP_LEVEL, CUTOVERS_LEVEL, EVIDENCE_LEVEL};
 use crate::cutover::{CutoverReport, Depth, Goal, History, Said, Stage, Staged};
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::limits::{MAX_NAME_BYTES, MAX_TEXT_BYTES};
@@ -104,6 +104,7 @@ impl CutoverChange {
     /// The feature level that this change needs.
     pub(crate) const fn level(&self) -> u32 {
         match self {
+            Self::Report(report) if report.is_archive_in_use().is_some() => EVIDENCE_LEVEL,
             Self::BeginFrom { .. } => BACKUP_LEVEL,
             Self::BeginOn { .. } => ANNEX_LEVEL,
             _ => CUTOVERS_LEVEL,

@@ -125,10 +125,18 @@ impl Cutover {
             candidate: self.builder.clone(),
             loss: Loss { ms: None, bytes: None },
             without_out: false,
-            question: reason!(ask_cutover, goal = self.title()),
+            question: match self.would_share_archive() {
+                true => reason!(ask_archive_in_use, goal = self.title()),
+                false => reason!(ask_cutover, goal = self.title()),
+            },
             answer: None,
             terms: Some(Box::new(Terms::new(rules, now))),
         }
+    }
+
+    /// R11: the restored service would become the second writer of an archive.
+    fn would_share_archive(&self) -> bool {
+        self.staged.is_archive_in_use == Some(true)
     }
 
     /// Whether it goes on.
@@ -148,7 +156,8 @@ impl Cutover {
 
     /// The stage after the present one; `None`: it is done.
     pub(super) fn next_stage(&self, spec: &ServiceSpec) -> Option<Stage> {
-        let asks = self.goal.loses() && spec.policy.approvals.is_guarded();
+        let asks =
+            self.goal.loses() && spec.policy.approvals.is_guarded() || self.would_share_archive();
         let after_ask = if self.goal == Goal::Discard { Stage::Build } else { Stage::Ready };
         Some(match (self.stage, &self.goal, self.depth) {
             (Stage::Check, _, Depth::DryRun)
@@ -219,6 +228,7 @@ impl Cutover {
             history: None,
             backup: None,
             prepares_standbys: false,
+            had_primary: None,
         }
     }
 

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use super::judge::{Case, Missing};
 use super::owed::{self, Owed};
 use super::row::{Operation, RoleLease, ServiceRole};
-use super::{fence, holder, load, operation_in, out, rule, save, start, this_fence};
+use super::{by_cluster, fence, holder, load, operation_in, out, rule, save, start, this_fence};
 use crate::authz::{Principal, Role};
 use crate::id::{InstanceName, Revision, ServiceName};
-use crate::limits::MAX_FAILOVERS_KEPT;
+use crate::limits::{MAX_FAILOVERS_KEPT, MAX_SKIPPED_TIMELINES};
 use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
@@ -236,6 +236,36 @@ fn renew_sets(
         role.uncovered_sets.push(set.clone());
         role.set = Some(set);
     }
+}
+
+impl ServiceRole {
+    /// Whether the next grant could use this timeline, and the log can prevent that now. Between a grant and
+    /// its promotion it cannot, because the candidate promotes to whichever number `self.timeline` has.
+    pub fn can_skip_timeline(&self, timeline: u32) -> bool {
+        let highest = self.promoted.map(|it| it.timeline.saturating_add(MAX_SKIPPED_TIMELINES));
+        timeline > self.timeline && highest.is_some_and(|highest| timeline <= highest)
+    }
+}
+
+/// D9: a restored copy can begin a timeline in the service's archive. A primary with the same number could
+/// not archive its WAL, and a restore would replay the copy's WAL in its place.
+pub(super) fn skip_timeline(
+    draft: &mut Draft<'_>,
+    name: &ServiceName,
+    timeline: u32,
+) -> Result<Reply, Rejection> {
+    by_cluster(draft)?;
+    let (_, mut role) = load(draft, name)?;
+    if timeline <= role.timeline {
+        return Ok(Reply::Unchanged { revision: role.changed });
+    }
+    if !role.can_skip_timeline(timeline) {
+        return Err(rule(RoleRule::WrongPhase, reason!(timeline_cannot_be_skipped, timeline)));
+    }
+    role.timeline = timeline;
+    save(draft, name, role);
+    draft.note("role.timeline", name.as_str(), "", reason!(timeline_in_archive, timeline));
+    Ok(Reply::Done { revision: draft.revision })
 }
 
 /// Makes an instance the holder under this entry's epoch. Its session, if it is open, is the lease;

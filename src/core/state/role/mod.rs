@@ -129,6 +129,7 @@ pub(super) fn run(
         RoleCommand::ChooseRelays { epoch, relays, reason } => {
             relays::choose(draft, name, epoch, relays, &reason)
         }
+        RoleCommand::SkipTimeline { timeline } => grant::skip_timeline(draft, name, timeline),
         RoleCommand::RecordHistory { epoch, history } => {
             engines::record_history(draft, name, epoch, history)
         }

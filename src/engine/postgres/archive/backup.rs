@@ -5,6 +5,15 @@ use regent_core::time::WallMs;
 
 use crate::postgres::wal::timeline_history::Line;
 
+/// Whether a backup may expire older backups.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Retention {
+    /// An operator or a schedule asked for the backup, so the backup program applies its retention policy.
+    Apply,
+    /// Regent takes the backup on its own. A flapping archive would otherwise expire all older backups.
+    Skip,
+}
+
 /// One base backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Backup {

@@ -16,6 +16,9 @@ use crate::postgres::wal::timeline_history::Line;
 /// The end of a backup is rounded to seconds, and follows the last commit in it.
 pub(super) const BACKUP_SLACK_MS: u64 = 60_000;
 
+/// The staged copy of a restore commits no more often than this between the stop of the service and its own.
+const HANDOVER_COMMITS: usize = 3;
+
 /// A timeline with its ancestors.
 #[derive(Clone, Debug)]
 pub(in crate::postgres) struct Branch {
@@ -69,6 +72,9 @@ struct Activity {
     /// So it may be the staged copy of a restore, which commits a few times while the service is still on
     /// its former history.
     is_brief: bool,
+    /// The server of `after` stopped right after that commit, and then started again. The staged copy of a
+    /// restore does that when it replaces the service, whereas a second service keeps running.
+    hands_over: bool,
 }
 
 impl From<WallMs> for Time {
@@ -160,7 +166,7 @@ impl Branch {
             }
         }
         let (mut seen, mut last, mut has_started) = (Activity::default(), None, false);
-        let (mut stops_later, mut next) = (false, self.numbers.len());
+        let (mut later, mut next) = (Vec::new(), self.numbers.len());
         'read: for (at, number) in self.numbers.iter().enumerate().skip(found) {
             seen.has_hole |= last.replace(*number).is_some_and(|last| last + 1 != *number);
             let mut marks = reader.marks(self, *number).await?.into_iter();
@@ -172,7 +178,7 @@ impl Branch {
                     }
                     Mark::Commit(time) => {
                         seen.after = Some(time);
-                        (stops_later, next) = (marks.any(|it| it == Mark::Stop), at + 1);
+                        (later, next) = (marks.collect(), at + 1);
                         break 'read;
                     }
                     Mark::Stop => seen.has_stop = true,
@@ -180,9 +186,60 @@ impl Branch {
                 }
             }
         }
-        seen.is_brief = (seen.has_stop || stops_later || self.may_stop_in(next, reader).await)
-            && (has_started || found > 0 && self.may_stop_in(found - 1, reader).await);
+        seen.is_brief =
+            (seen.has_stop || later.contains(&Mark::Stop) || self.may_stop_in(next, reader).await)
+                && (has_started || found > 0 && self.may_stop_in(found - 1, reader).await);
+        seen.hands_over = seen.ran() && self.restarts_after(later, next, reader).await;
         Ok(seen)
+    }
+
+    /// Whether the marks, continued by the segments from the place `next` of `numbers`, begin with a restart.
+    async fn restarts_after(
+        &self,
+        mut marks: Vec<Mark>,
+        next: usize,
+        reader: &mut dyn Reader,
+    ) -> bool {
+        // The record of a stop begins a new segment, and the next commit may be in the one after that.
+        let mut numbers = self.numbers.iter().skip(next).take(3);
+        loop {
+            match marks.iter().take(HANDOVER_COMMITS + 1).position(|it| *it == Mark::Stop) {
+                Some(at) if marks[at..].iter().any(|it| matches!(it, Mark::Commit(_))) => {
+                    return true;
+                }
+                None if marks.len() > HANDOVER_COMMITS => return false,
+                _ => {}
+            }
+            let Some(number) = numbers.next() else { return false };
+            let Ok(more) = reader.marks(self, *number).await else { return false };
+            marks.extend(more);
+        }
+    }
+
+    /// Whether this branch was running when `rival` made its last commit before the moment, so that either of
+    /// them may be a copy that archives under the service's name.
+    async fn overlaps(
+        &self,
+        (rival, theirs): (&Self, &Activity),
+        is_to_end: bool,
+        reader: &mut dyn Reader,
+    ) -> bool {
+        // A later history that ended while this one ran may be the service's, on a slow clock.
+        let is_later_end = is_to_end && rival.rank() > self.rank();
+        // The instance's own history needs no proof. The copy of an upgrade always runs beside the service.
+        let may_be_foreign = !self.is_live
+            && rival.system == self.system
+            && (rival.rank() < self.rank() || theirs.after.is_none());
+        if theirs.before.is_none() || !(is_later_end || may_be_foreign) {
+            return false;
+        }
+        let Ok(then) = self.activity(theirs.before.as_ref(), reader).await else { return true };
+        let is_staged = match is_later_end {
+            // The staged copy of a restore to before an upgrade always runs beside a later system.
+            true => then.is_brief && rival.system != self.system,
+            false => then.hands_over,
+        };
+        then.ran() && then.before != theirs.before && !is_staged
     }
 
     /// Whether a server may have started or stopped in the segment at this place of `numbers`. A restore may
@@ -249,21 +306,14 @@ pub(super) async fn choose<'b>(
     for (rival, theirs) in seen.iter().filter(|(rival, _)| rival.rank() != winner.rank()) {
         match (theirs, to) {
             (Ok(theirs), _) if theirs.before == own.before => {}
-            (Ok(theirs), Some(_)) => contest(own, theirs).map_err(ask)?,
-            (Ok(theirs), None) if rival.rank() > winner.rank() && theirs.before.is_some() => {
-                // A later history that ended while this one ran may be the service's, on a slow clock.
-                // But the staged copy of a restore to before an upgrade always runs beside a later system.
-                let then = winner.activity(theirs.before.as_ref(), reader).await;
-                let is_apart = |then: Activity| {
-                    !then.ran()
-                        || then.before == theirs.before
-                        || then.is_brief && rival.system != winner.system
-                };
-                if !then.is_ok_and(is_apart) {
+            (Ok(theirs), _) => {
+                if to.is_some() {
+                    contest(own, theirs).map_err(ask)?;
+                }
+                if winner.overlaps((rival, theirs), to.is_none(), reader).await {
                     return Err(ask("two histories went on at the same time"));
                 }
             }
-            (Ok(_), None) => {}
             (Err(_), Some(_)) if own.ran() => {}
             (Err(_), None) if rival.was_left_for(winner, backups) => {}
             (Err(_), _) => {

@@ -5,11 +5,13 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use regent_core::role::observe::Restorable;
 use tokio::time::Instant;
 
-use super::backup::{Backup, segment_of};
+use super::backup::{Backup, Retention, segment_of};
 use super::catalog::{Catalog, Live};
-use super::{LONG, SHORT, owner};
+use super::foreign::{self, Conflicts, Finding};
+use super::{SHORT, owner};
 use crate::capability::ArchiveSurvey;
 use crate::engine::Engine;
 use crate::error::{ChangeError, DiskError, SqlError};
@@ -43,7 +45,7 @@ fn has_ready(data_dir: &Path) -> Result<bool, DiskError> {
     Ok(durable::names(&data_dir.join(STATUS))?.iter().any(|name| name.ends_with(".ready")))
 }
 
-fn unasked(error: SqlError) -> DiskError {
+pub(super) fn unasked(error: SqlError) -> DiskError {
     DiskError::Setting(format!("{error}: {}", error.words()))
 }
 
@@ -63,7 +65,12 @@ impl Postgres {
     pub async fn prepare_archive(&self) -> Result<usize, DiskError> {
         self.prepare().await?;
         let Some((live, due, catalog)) = self.look().await? else { return Ok(0) };
-        self.add_missing(&live, due, &catalog).await
+        // One damaged file in the archive must not keep the primary from archiving.
+        if let Err(error) = self.compare_predecessor(&live, &catalog).await {
+            tracing::warn!(%error, "cannot compare the previous timeline's last WAL with the archive");
+        }
+        let conflicts = foreign::conflicts(&self.update_findings(&live, &catalog).await?);
+        self.add_missing(&live, due, (&catalog, &conflicts)).await
     }
 
     /// Archives the WAL that is only in the data that a restore has replaced, because the stop of a restore
@@ -162,12 +169,12 @@ impl Postgres {
     }
 
     /// Archives the history of the present timeline and the segments before `due`, if the archive lacks them
-    /// and this host still has them. Returns their number.
+    /// and this host still has them. Returns their number. It adds nothing behind another server's WAL.
     async fn add_missing(
         &self,
         live: &Live,
         due: u64,
-        catalog: &Catalog,
+        (catalog, conflicts): (&Catalog, &Conflicts),
     ) -> Result<usize, DiskError> {
         let (line, size, mut count) = (live.line(), live.segment_bytes, 0);
         // Only the server that begins a timeline archives its history, into the archive of that time.
@@ -183,6 +190,7 @@ impl Postgres {
             let number = segment_of(name, size).filter(|number| *number < due);
             if number.is_some_and(|it| line.file_of(it, size) == *name)
                 && catalog.lacks(live.system, name)
+                && !foreign::is_conflict(conflicts, name, size)
             {
                 self.push(&self.options.data_dir, name).await?;
                 count += 1;
@@ -206,7 +214,8 @@ impl Postgres {
             return Ok(ArchiveSurvey::default());
         };
         let archive = self.archive()?;
-        match self.add_missing(&live, due, &catalog).await {
+        let mut findings = self.update_findings(&live, &catalog).await?;
+        match self.add_missing(&live, due, (&catalog, &foreign::conflicts(&findings))).await {
             Ok(0) => {}
             Ok(added) => {
                 tracing::warn!(added, "the archive lacked segments; the agent has added them");
@@ -223,19 +232,36 @@ impl Postgres {
         if listed.contains(&live.system) && known.insert(live.system) {
             self.record_systems(&archive.service, &known).await.map_err(unasked)?;
         }
-        let coverage = self.read_coverage(&catalog, &live, due).await?;
+        if self.is_blocked_at(&live, due, &catalog).await {
+            let blocked = Finding { conflict_from: Some(due), is_accepted: false };
+            findings.entry(live.timeline).or_insert(blocked);
+        }
         let is_whole = catalog.unreadable.is_empty();
         // The first backup of a new service is the operator's to schedule.
         let expects_backup = !catalog.backups.is_empty()
             || owned::recorded(&self.options, owned::BEFORE)?.iter().any(|dir| dir.exists());
+        let foreign = catalog.describe_findings(&live, &findings);
+        let highest_timeline = catalog.highest_timeline(&live);
+        let catalog =
+            catalog.without(live.system, &foreign::conflicts(&findings), live.segment_bytes);
+        let coverage = self.read_coverage(&catalog, &live, due).await?;
         Ok(ArchiveSurvey {
-            restorable: coverage.restorable,
+            restorable: Restorable { highest_timeline, ..coverage.restorable },
+            foreign,
             gap: coverage.gap.filter(|_| is_whole),
             lacks_backup: coverage.lacks_backup && expects_backup && is_whole,
             damage: coverage.damage,
             unreadable: (!is_whole).then(|| catalog.unreadable.join("; ")),
             is_recorded: known.contains(&live.system),
         })
+    }
+
+    /// Whether the segment that the archiver tries to store is in the archive already, with other content.
+    async fn is_blocked_at(&self, live: &Live, due: u64, catalog: &Catalog) -> bool {
+        let name = live.line().file_of(due, live.segment_bytes);
+        catalog.has(live.system, &name)
+            && self.status_dir().join(format!("{name}.ready")).exists()
+            && self.is_archived_differently(&name).await.is_ok_and(|differs| differs)
     }
 
     /// A text that changes with each backup that this host takes.
@@ -311,7 +337,13 @@ impl Postgres {
     pub async fn listing(&self) -> Result<Listing, DiskError> {
         let (catalog, current) = match self.look().await? {
             Some((live, due, catalog)) => {
-                let current = catalog.coverage(&live, due).current;
+                let mut conflicts = catalog.reused_timelines(live.system, &live.line());
+                // The list is also needed while the server is down.
+                if let Ok(findings) = self.recorded_findings(live.system).await {
+                    conflicts.extend(foreign::conflicts(&findings));
+                }
+                let own = catalog.clone().without(live.system, &conflicts, live.segment_bytes);
+                let current = own.coverage(&live, due).current;
                 (catalog, current)
             }
             None => (self.archive()?.list(&self.options, self.programs()).await?, Vec::new()),
@@ -366,19 +398,22 @@ impl Postgres {
         }
     }
 
-    /// Takes a base backup, after one that runs on this host.
+    /// Takes a base backup that expires no other one, after one that runs on this host.
     ///
     /// # Errors
     /// When the backup program fails.
     pub async fn back_up(&self) -> Result<(), DiskError> {
-        self.back_up_with_warnings().await.map(drop)
+        self.back_up_with_warnings(Retention::Skip).await.map(drop)
     }
 
-    /// The same, and returns the warnings of the backup program.
+    /// The same with a choice of the retention. Returns the warnings of the backup program.
     ///
     /// # Errors
     /// When the backup program fails.
-    pub async fn back_up_with_warnings(&self) -> Result<Vec<String>, DiskError> {
+    pub async fn back_up_with_warnings(
+        &self,
+        retention: Retention,
+    ) -> Result<Vec<String>, DiskError> {
         let (options, programs, archive) = (&self.options, self.programs(), self.archive()?);
         let _turn = self.backup_turn().await?;
         self.prepare().await?;
@@ -387,7 +422,12 @@ impl Postgres {
         if let Err(error) = Engine::checkpoint(self, SHORT).await {
             tracing::warn!(%error, "the checkpoint before the backup has failed; taking the backup anyway");
         }
-        let warnings = archive.run(options, programs, &["backup".as_ref()], LONG).await?;
+        let to_keep = match retention {
+            Retention::Skip => archive.list(options, programs).await?.backups,
+            Retention::Apply => Vec::new(),
+        };
+        let mut warnings = archive.back_up(options, programs, retention).await?;
+        warnings.extend(self.expired_among(&to_keep).await);
         for warning in &warnings {
             tracing::warn!(warning, "the backup program has warned during the backup");
         }
@@ -398,14 +438,34 @@ impl Postgres {
         Ok(warnings)
     }
 
-    /// Makes the archive that this host sees the service's own, although it is empty or another database's.
+    /// A warning if the archive has lost one of these backups. An older backup program always applies its
+    /// retention.
+    async fn expired_among(&self, before: &[Backup]) -> Option<String> {
+        if before.is_empty() {
+            return None;
+        }
+        let after = self.archive().ok()?.list(&self.options, self.programs()).await.ok()?.backups;
+        let expired = before.iter().find(|it| after.iter().all(|kept| kept.id != it.id))?;
+        Some(format!(
+            "backup {} has expired, although this backup should expire nothing: make the backup program \
+             obey REGENT_RETENTION=skip",
+            expired.id
+        ))
+    }
+
+    /// Makes the archive that this host sees the service's own, although it is empty or another database's,
+    /// or has foreign timelines.
     ///
     /// # Errors
     /// When the backup program fails, or the server does not answer.
     pub async fn claim_archive(&self) -> Result<(), DiskError> {
         let (options, programs, archive) = (&self.options, self.programs(), self.archive()?);
         archive.run(options, programs, &["prepare".as_ref()], SHORT).await?;
-        let listed = archive.list(options, programs).await?.systems();
-        self.record_systems(&archive.service, &listed).await.map_err(unasked)
+        let catalog = archive.list(options, programs).await?;
+        self.record_systems(&archive.service, &catalog.systems()).await.map_err(unasked)?;
+        match Live::read(options, programs).await? {
+            Some(live) => self.accept_findings(&live, &catalog).await,
+            None => Ok(()),
+        }
     }
 }

@@ -1,10 +1,15 @@
 //! The site's backup program, and the verbs with which Regent calls it (docs/backups.md).
 //!
-//! The program runs as PostgreSQL's user. Regent knows nothing of repositories, encryption or retention.
+//! The program runs as PostgreSQL's user. Regent knows nothing of repositories or encryption, and of the
+//! retention only whether a backup may apply it.
 
 pub(super) mod backup;
 pub(super) mod catalog;
 mod conformance;
+mod findings;
+mod foreign;
+#[cfg(test)]
+mod foreign_tests;
 mod histories;
 mod keep;
 #[cfg(test)]
@@ -17,6 +22,7 @@ mod tests;
 pub(super) mod window;
 #[cfg(test)]
 mod window_tests;
+mod writer;
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -31,7 +37,7 @@ use super::programs::Programs;
 use crate::error::DiskError;
 use catalog::Catalog;
 
-pub use backup::Backup;
+pub use backup::{Backup, Retention};
 pub use conformance::Breach;
 pub use keep::Listing;
 
@@ -86,9 +92,37 @@ impl Archive {
         verb: &[&OsStr],
         within: Duration,
     ) -> Result<Vec<String>, DiskError> {
+        self.run_with(options, programs, verb, &[], within).await
+    }
+
+    /// Takes a base backup, and returns the warnings. The retention travels in the environment, because a
+    /// program that does not know it must still take the backup.
+    async fn back_up(
+        &self,
+        options: &Options,
+        programs: &Programs,
+        retention: Retention,
+    ) -> Result<Vec<String>, DiskError> {
+        let word = match retention {
+            Retention::Apply => "apply",
+            Retention::Skip => "skip",
+        };
+        let more = [("REGENT_RETENTION", OsStr::new(word))];
+        self.run_with(options, programs, &["backup".as_ref()], &more, LONG).await
+    }
+
+    async fn run_with(
+        &self,
+        options: &Options,
+        programs: &Programs,
+        verb: &[&OsStr],
+        more_env: &[(&'static str, &OsStr)],
+        within: Duration,
+    ) -> Result<Vec<String>, DiskError> {
         let (program, args) = self.words(verb)?;
         let env = self.environment(options);
-        let env: Vec<_> = env.iter().map(|(key, value)| (*key, OsStr::new(value))).collect();
+        let env = env.iter().map(|(key, value)| (*key, OsStr::new(value)));
+        let env: Vec<_> = env.chain(more_env.iter().copied()).collect();
         let turn = Arc::new(Mutex::new(())).lock_owned().await;
         let ended = programs.run_alone(turn, program, &args, &env, within).await?;
         if ended.ok {

@@ -54,7 +54,7 @@ pub(super) fn find(text: &str, wanted: Wanted<'_>, live: Option<&Live>) -> Resul
     found.map_err(|lines| lines.join("\n"))
 }
 
-fn route(text: &str, to_s: Option<u64>, live: Option<&Live>) -> Result<String, String> {
+pub(super) fn route(text: &str, to_s: Option<u64>, live: Option<&Live>) -> Result<String, String> {
     let it =
         find(text, Wanted { to: to_s.map(|to| WallMs(to * 1_000)), ..Wanted::default() }, live)?;
     Ok(format!("{} on {} over {:?}", it.backup.id, it.line.timeline, it.segments))

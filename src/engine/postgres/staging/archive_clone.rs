@@ -136,6 +136,7 @@ impl Postgres {
             return Ok(Err("the primary's oldest WAL segment is unknown".to_owned()));
         };
         let line = Line::parse(history.timeline, &history.text);
+        let catalog = catalog.without_reused_timelines(system_identifier, &line);
         let route =
             match catalog.route_to_primary((system_identifier, line), size, oldest, newer_than) {
                 Ok(route) => route,

@@ -58,6 +58,7 @@ impl Staging {
             };
         }
         notes.insert(0, format!("the copy took {:.1} s", begun.elapsed().as_secs_f64()));
+        staged.is_archive_in_use = self.live.is_archive_in_use(order, progress).await?;
         Ok((notes, staged))
     }
 
@@ -107,6 +108,7 @@ impl Staging {
             timeline: pg_wal::newest_timeline(&copy.options.data_dir, 1)?,
             end,
             extensions: self.extensions.clone(),
+            is_archive_in_use: None,
         })
     }
 

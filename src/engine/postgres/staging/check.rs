@@ -64,6 +64,9 @@ impl Staging {
             return Err(error.into());
         }
         let route = route?;
+        if is_own && order.history.is_none() {
+            self.live.refuse_conflicts(&route).await.map_err(refused)?;
+        }
         let own = live.filter(|live| live.system == route.backup.system).map(|live| live.line());
         Ok((route, own))
     }
@@ -119,6 +122,9 @@ impl Staging {
         }
         let mut notes =
             if is_builder { [plan, self.losses(&order.goal).await].concat() } else { Vec::new() };
+        if is_builder {
+            notes.extend(self.live.archive_writer_note(order).await?);
+        }
         let caveat = Kernel::here().caveat().filter(|_| order.goal != Goal::Back);
         notes.extend(caveat.map(|caveat| format!("on {}, {caveat}", self.me)));
         Ok(notes)

@@ -177,6 +177,7 @@ mod tests {
             history: None,
             backup: None,
             prepares_standbys: false,
+            had_primary: None,
         };
         for (dir, text) in
             [(before(&options, order.id), "old"), (staged(&options, order.id), "new")]

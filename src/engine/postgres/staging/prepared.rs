@@ -50,7 +50,7 @@ impl Staging {
         let end = self.server()?.psql.run("postgres", "SELECT pg_last_wal_replay_lsn()").await?;
         let end = end.parse().map_err(|_| refused(format!("{end:?} is no position of the WAL")))?;
         let (version, extensions) = (self.live.programs().version, self.extensions.clone());
-        Ok(Staged { port, version, timeline: 0, end, extensions })
+        Ok(Staged { port, version, timeline: 0, end, extensions, is_archive_in_use: None })
     }
 
     /// Of the builder: waits until no copy has WAL left whose replay would lengthen the pause.

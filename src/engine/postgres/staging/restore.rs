@@ -85,6 +85,9 @@ impl Staging {
         if let Some(own) = options.archive.as_ref().filter(|_| !known.is_empty()) {
             server.psql.run("postgres", &owner::record(&own.service, &known)).await?;
         }
+        if let Some(sql) = self.live.findings_for_copy().await {
+            server.psql.run("postgres", &sql).await?;
+        }
         let is_other = options.archive.as_ref().is_some_and(|own| own.service != of);
         notes.extend(subscriptions::restored(&server.psql, !is_other).await?);
         notes.extend(remains::prepared_again(&server.psql).await?);

@@ -60,6 +60,7 @@ fn well(service: &str) -> ServiceSummary {
         restorable: Some(Restorable {
             windows: Vec::new(),
             newest_backup: Some(WallMs(NOW - 15_000_000)),
+            highest_timeline: None,
         }),
         problems: Vec::new(),
     };

@@ -14,7 +14,7 @@ use crate::cluster::{until, within};
 const LONG: Duration = Duration::from_secs(90);
 
 impl Site {
-    fn windows(&self) -> Vec<Value> {
+    pub(super) fn windows(&self) -> Vec<Value> {
         let status = self.rig.cluster.json(&["status"]);
         status["restorable"][0]["windows"].as_array().cloned().unwrap_or_default()
     }
@@ -32,7 +32,7 @@ impl Site {
         said(&found.unwrap()).trim().into()
     }
 
-    fn explained(&self) -> String {
+    pub(super) fn explained(&self) -> String {
         said(&self.rig.cluster.verb(&["explain", SERVICE]))
     }
 }
@@ -46,6 +46,7 @@ async fn a_gap_starts_a_backup_and_no_host_begins_an_archive_of_its_own() {
     let conf = fs::read_to_string(site.store().join("conf")).unwrap();
     let (own, others): (Vec<_>, Vec<_>) = conf.lines().partition(|it| it.starts_with("repo1-path"));
     let conf = format!("{}\n[{SERVICE}]\n{}\n", others.join("\n"), own[0]);
+    let conf = conf.replace("retention-full=9", "retention-full=2");
     fs::write(site.store().join("new"), conf).unwrap();
     fs::rename(site.store().join("new"), site.store().join("conf")).unwrap();
     // The second backup waits for the first one.
@@ -76,6 +77,10 @@ async fn a_gap_starts_a_backup_and_no_host_begins_an_archive_of_its_own() {
     within(LONG, "a second window", async || site.windows().len() == 2).await;
     assert!(site.rig.log(next).contains(&format!("the archive lacks {name}")));
     assert!(!site.explained().contains("archive_gap"));
+    let backup_count = || well(&site.backup(next, &["--list"])).lines().count();
+    assert_eq!(backup_count(), 3, "the agent's own backup expires nothing");
+    well(&site.backup(next, &[]));
+    assert_eq!(backup_count(), 2, "a backup that was asked for applies the retention");
     let metrics = http::get(&site.rig.instances()[next].http, "/metrics", LONG).await.unwrap();
     assert!(metrics.body.contains("\nregent_agent_backup_age_seconds"));
 

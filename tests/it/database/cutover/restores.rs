@@ -9,8 +9,8 @@ use regent_core::spec::Mode;
 use regent_lab::databases::SERVICE;
 use regent_lab::writer::Fate;
 
-use super::site::{Site, ask, give, program, refused, said, well, without_archive};
-use crate::cluster::{REGENT, until};
+use super::site::{Site, program, refused, said, well, without_archive};
+use crate::cluster::until;
 use crate::database::load::Load;
 
 const ROWS: &str =
@@ -207,68 +207,13 @@ async fn a_new_service_gets_the_rows_of_a_moment_and_the_old_one_goes_on() {
     site.sql(primary, "DELETE FROM t").await;
     archived(&site, primary).await;
 
-    // Below an instance's directory, so that the lab ends its processes.
-    let like = &rig.instances()[2];
-    let (dir, pki) = (like.dir.join("copy"), rig.cluster.lab.pki_dir());
-    let [port, http] = regent_lab::ports::free(2).unwrap()[..] else { panic!("two ports") };
-    for dir in [&dir, &dir.join("agent")] {
-        fs::create_dir(dir).unwrap();
-        give(dir, &like.dir);
-    }
-    let passwords =
-        ["agent", "replication", "rewind"].map(|it| format!("*:*:*:regent_{it}:other-{it}\n"));
-    fs::copy(like.passfile(), dir.join("regent.pgpass")).unwrap();
-    fs::write(dir.join("regent.pgpass"), passwords.concat()).unwrap();
-    give(&dir.join("regent.pgpass"), &like.dir);
-    let mut text = fs::read_to_string(like.config()).unwrap();
-    for name in ["agent", "data", "regent.pgpass"] {
-        text =
-            text.replace(&format!("{:?}", like.dir.join(name)), &format!("{:?}", dir.join(name)));
-    }
-    let text = text
-        .replace(&format!("\"{SERVICE}\""), "\"copy\"")
-        .replace(&format!("{SERVICE}+"), "copy+");
-    let text = text.replace(&like.http, &format!("127.0.0.1:{http}"));
-    fs::write(
-        dir.join("agent.toml"),
-        text.replace(&format!("port = {}", like.port), &format!("port = {port}")),
-    )
-    .unwrap();
-    well(
-        &Command::new(REGENT)
-            .args(["pki", "issue", "agent", "copy/pg3", "--dir"])
-            .arg(pki)
-            .output()
-            .unwrap(),
-    );
-    let service = format!(
-        "name = \"copy\"\n[policy]\nmode = \"lease\"\n[[instances]]\nname = \"pg3\"\n\
-         address = \"127.0.0.1:{port}\"\nlocality = {{ region = \"eu\", zone = \"a\", host = \"h\" }}"
-    );
-    fs::write(dir.join("service.toml"), service).unwrap();
-    well(&rig.cluster.verb(&[
-        "services",
-        "apply",
-        "-f",
-        dir.join("service.toml").to_str().unwrap(),
-    ]));
-    let log = fs::File::create(dir.join("agent.log")).unwrap();
-    let mut agent = Command::new(REGENT);
-    let mut agent =
-        agent.args(["agent", "--config"]).arg(dir.join("agent.toml")).stderr(log).spawn().unwrap();
+    let copy = site.new_service(|text| text).await;
     let restore = ["database", "restore", "copy", "--of", SERVICE, "--to", &moment];
-    until("its agent", async || {
-        !said(&rig.cluster.verb(&restore)).contains("no agent has started")
-    })
-    .await;
-
     well(&rig.cluster.verb(&[&restore[..], &["--yes", "--reason", "old rows"]].concat()));
-    assert_eq!(ask(&like.dir, port, &format!("INSERT INTO t VALUES (0); {COUNT}")).await, "501");
+    assert_eq!(copy.sql(&format!("INSERT INTO t VALUES (0); {COUNT}")).await, "501");
     assert_eq!(site.sql(primary, COUNT).await, "0");
     until("a backup of its own", async || site.store().join("repo/backup/copy/latest").exists())
         .await;
-    agent.kill().unwrap();
-    agent.wait().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

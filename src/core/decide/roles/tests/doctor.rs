@@ -104,7 +104,11 @@ impl Clinic {
                         ..Gauges::default()
                     };
                     let windows = vec![(WallMs(0), wall)];
-                    seen.restorable = Some(Restorable { windows, newest_backup: Some(wall) });
+                    seen.restorable = Some(Restorable {
+                        windows,
+                        newest_backup: Some(wall),
+                        ..Restorable::default()
+                    });
                     if who == host {
                         plant(seen);
                     }
@@ -211,6 +215,7 @@ fn each_flaw_that_an_agent_reports_is_one_finding() {
         ("warning archive_gap", ConditionKind::ArchiveGap),
         ("critical backup_damaged", ConditionKind::BackupDamaged),
         ("critical archive_unreadable", ConditionKind::ArchiveUnreadable),
+        ("critical archive_foreign", ConditionKind::ArchiveForeign),
         ("critical archive_fails", ConditionKind::ArchiveFails),
         ("warning certificate_expires", ConditionKind::CertificateExpires),
         ("warning service_degraded", ConditionKind::ConfigInvalid),

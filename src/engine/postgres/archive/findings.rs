@@ -1,0 +1,214 @@
+//! The primary looks for foreign WAL in its archive, and records what it finds in the data (R11).
+//!
+//! A finding must never depend on one host's memory, because it has to outlast a role change.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
+
+use postgres_protocol::escape::escape_literal;
+use tokio::time::Instant;
+
+use super::backup::{segment_of, timeline_of};
+use super::catalog::{Catalog, Live};
+use super::foreign::{self, Finding, Findings};
+use super::keep::unasked;
+use super::route::Route;
+use crate::error::{DiskError, SqlError};
+use crate::postgres::basebackup::{layout, owned};
+use crate::postgres::connection::link::{For, Link, get};
+use crate::postgres::instance::Postgres;
+use crate::postgres::names::AGENT;
+use crate::postgres::pgdata::durable;
+use crate::postgres::wal::{pg_wal, timeline_history};
+
+const QUESTION: Duration = Duration::from_secs(5);
+
+fn read_bytes(path: &Path) -> Result<Vec<u8>, DiskError> {
+    std::fs::read(path).map_err(|source| DiskError::Io { what: "read", path: path.into(), source })
+}
+
+/// Whether two copies of a segment have different records. A clone pads its last segment with zeros.
+fn differs(own: &[u8], archived: &[u8]) -> bool {
+    own.iter().zip(archived).any(|(own, archived)| *own != 0 && own != archived)
+}
+
+/// The statements that add or replace these findings, of which there is at least one.
+fn record(service: &str, system: u64, findings: &Findings) -> String {
+    let service = escape_literal(service);
+    let row = |(timeline, it): (&u32, &Finding)| {
+        let first = it.conflict_from.map_or("NULL".to_owned(), |number| number.to_string());
+        format!("({service}, {system}, {timeline}, {first}, {})", it.is_accepted)
+    };
+    format!(
+        "BEGIN; SET LOCAL synchronous_commit = local;
+         DO $$ BEGIN IF to_regclass('regent.archive_timeline') IS NULL THEN
+           CREATE TABLE regent.archive_timeline (service text, system numeric, timeline bigint,
+             conflict_from bigint, is_accepted boolean NOT NULL,
+             PRIMARY KEY (service, system, timeline));
+           ALTER TABLE regent.archive_timeline OWNER TO {AGENT};
+         END IF; END $$;
+         INSERT INTO regent.archive_timeline VALUES {} ON CONFLICT (service, system, timeline)
+           DO UPDATE SET conflict_from = excluded.conflict_from, is_accepted = excluded.is_accepted;
+         COMMIT",
+        findings.iter().map(row).collect::<Vec<_>>().join(", ")
+    )
+}
+
+impl Postgres {
+    /// The findings that the data has recorded for a system.
+    pub(super) async fn recorded_findings(&self, system: u64) -> Result<Findings, DiskError> {
+        let service = escape_literal(&self.archive()?.service);
+        let read = async {
+            let by = Instant::now() + QUESTION;
+            let (link, what) = (self.monitor(by).await?, "read the archive's foreign timelines");
+            let sql = "SELECT to_regclass('regent.archive_timeline') IS NOT NULL AS is_there";
+            let mut findings = Findings::new();
+            if !get::<bool>(&link.row(what, sql, by).await?, "is_there")? {
+                return Ok(findings);
+            }
+            let sql = format!(
+                "SELECT timeline::oid, conflict_from, is_accepted FROM regent.archive_timeline
+                 WHERE service = {service} AND system = {system}"
+            );
+            for row in link.rows(what, &sql, by).await? {
+                let conflict_from =
+                    get::<Option<i64>>(&row, "conflict_from")?.map(i64::unsigned_abs);
+                let finding = Finding { conflict_from, is_accepted: get(&row, "is_accepted")? };
+                findings.insert(get(&row, "timeline")?, finding);
+            }
+            Ok::<_, SqlError>(findings)
+        };
+        read.await.map_err(unasked)
+    }
+
+    /// Adds or replaces findings, on a primary.
+    async fn record_findings(&self, system: u64, findings: &Findings) -> Result<(), DiskError> {
+        if findings.is_empty() {
+            return Ok(());
+        }
+        let sql = record(&self.archive()?.service, system, findings);
+        let link = Link::open(&self.options, AGENT, For::Facts, Instant::now() + QUESTION).await;
+        link.map_err(unasked)?.execute("record foreign timelines", &sql).await.map_err(unasked)
+    }
+
+    /// The statements that give a restored copy the findings of the present data. `None`: there are none,
+    /// or the server is down, which must not prevent a restore.
+    pub(in crate::postgres) async fn findings_for_copy(&self) -> Option<String> {
+        let system = Live::read(&self.options, self.programs()).await.ok()??.system;
+        let findings = self.recorded_findings(system).await.ok().filter(|it| !it.is_empty())?;
+        Some(record(&self.archive().ok()?.service, system, &findings))
+    }
+
+    /// Fails if a restore would replay WAL that the present data has recorded as another server's. If the
+    /// server is down, only the conflicts that the archive itself reveals are known.
+    pub(in crate::postgres) async fn refuse_conflicts(&self, route: &Route) -> Result<(), String> {
+        match self.recorded_findings(route.backup.system).await {
+            Ok(findings) => foreign::refuse(route, &foreign::conflicts(&findings)),
+            Err(_) => Ok(()),
+        }
+    }
+
+    /// Records what the list of the archive reveals, and returns all findings.
+    pub(super) async fn update_findings(
+        &self,
+        live: &Live,
+        catalog: &Catalog,
+    ) -> Result<Findings, DiskError> {
+        let mut findings = self.recorded_findings(live.system).await?;
+        let mut abandoned = BTreeSet::new();
+        for dir in owned::recorded(&self.options, owned::BEFORE)? {
+            let line = timeline_history::line(&dir, pg_wal::newest_timeline(&dir, 1)?)?;
+            // The data from before an upgrade has the same numbers for other timelines.
+            let others = catalog.reused_timelines(live.system, &line);
+            let numbers = line.ancestors.iter().map(|it| it.timeline).chain([line.timeline]);
+            abandoned.extend(numbers.filter(|it| !others.contains_key(it)));
+        }
+        let found = catalog.new_findings(live, &findings, &abandoned);
+        self.record_findings(live.system, &found).await?;
+        findings.extend(found);
+        Ok(findings)
+    }
+
+    /// Marks all foreign WAL as acknowledged by an operator.
+    pub(super) async fn accept_findings(
+        &self,
+        live: &Live,
+        catalog: &Catalog,
+    ) -> Result<(), DiskError> {
+        let mut findings = self.update_findings(live, catalog).await?;
+        findings.values_mut().for_each(|it| it.is_accepted = true);
+        self.record_findings(live.system, &findings).await
+    }
+
+    /// Fetches a file of the archive into a directory of its own, and returns its content.
+    async fn fetch_bytes(&self, name: &str) -> Result<Vec<u8>, DiskError> {
+        let (options, programs) = (&self.options, self.programs());
+        let dir = options.state_dir.join(format!("fetched-{:08x}", rand::random::<u32>()));
+        let scratch = Scratch(&dir);
+        durable::make_dir(scratch.0, programs.owner)?;
+        self.archive()?.fetch(options, programs, name, &dir.join(name)).await?;
+        read_bytes(&dir.join(name))
+    }
+
+    /// Whether the archive has other content than this host under the name of a segment.
+    pub(super) async fn is_archived_differently(&self, name: &str) -> Result<bool, DiskError> {
+        let archived = self.fetch_bytes(name).await?;
+        Ok(differs(&read_bytes(&self.options.data_dir.join("pg_wal").join(name))?, &archived))
+    }
+
+    /// Compares the last archived segments of the previous timeline with this host's, and records a conflict.
+    ///
+    /// A copy of a volume starts without a new timeline, so only the content of its segments betrays it.
+    pub(super) async fn compare_predecessor(
+        &self,
+        live: &Live,
+        catalog: &Catalog,
+    ) -> Result<(), DiskError> {
+        let (line, size) = (live.line(), live.segment_bytes);
+        let Some(parent) = line.ancestors.last() else { return Ok(()) };
+        let known = self.update_findings(live, catalog).await?;
+        if known.get(&parent.timeline).is_some_and(|it| it.conflict_from.is_some()) {
+            return Ok(());
+        }
+        let comparable = live.files.iter().rev().filter(|name| {
+            timeline_of(name) == Some(parent.timeline) && catalog.has(live.system, name)
+        });
+        let mut conflict_from = None;
+        for name in comparable {
+            let on_line = segment_of(name, size).filter(|it| line.file_of(*it, size) == *name);
+            let Some(number) = on_line else { continue };
+            if !self.is_archived_differently(name).await? {
+                conflict_from = conflict_from.and(Some(number + 1));
+                break;
+            }
+            // Until an older segment matches, the conflict may begin anywhere on the timeline.
+            conflict_from = Some(0);
+        }
+        if conflict_from.is_none() {
+            return Ok(());
+        }
+        let finding = Finding { conflict_from, is_accepted: false };
+        self.record_findings(live.system, &[(parent.timeline, finding)].into()).await
+    }
+
+    /// Whether the archive has one of the timelines that the next promotion is likely to take. This is much
+    /// faster than a list of the archive. A failure of the backup program looks like a missing file.
+    pub async fn has_next_timeline(&self) -> bool {
+        let Ok(Some(live)) = Live::read(&self.options, self.programs()).await else { return false };
+        // The grant after a restore sets one number aside without using it.
+        let [next, after] =
+            [1, 2].map(|step| timeline_history::file_name(live.timeline.saturating_add(step)));
+        let (next, after) = tokio::join!(self.fetch_bytes(&next), self.fetch_bytes(&after));
+        next.is_ok() || after.is_ok()
+    }
+}
+
+/// A directory that is removed also when its task is cancelled.
+struct Scratch<'p>(&'p Path);
+
+impl Drop for Scratch<'_> {
+    fn drop(&mut self) {
+        let _ = layout::remove_tree(self.0);
+    }
+}

@@ -1,0 +1,174 @@
+//! WAL in the service's archive that another server has written (R11).
+//!
+//! A restored copy shares the service's system identifier and its `archive_command`. It leaves one of two
+//! traces:
+//!
+//! ```text
+//! a foreign timeline                      a conflict: its files have the names that ours need
+//! 1 ──────┬───────────┬── 3  service      1 ──────┬───────────┬── 2  service
+//!         └── 2  copy                             └── 2  copy
+//! ```
+//!
+//! A timeline above the primary's own is foreign, unless the service has returned from it with `database
+//! back`. After the next promotion it looks like any abandoned timeline. So the primary records it in the
+//! data, where each later primary finds it. A conflicting file must never count as the service's WAL.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use regent_core::limits::MAX_SKIPPED_TIMELINES;
+
+use super::backup::{segment_of, timeline_of};
+use super::catalog::{Catalog, Live};
+use super::route::Route;
+use crate::postgres::wal::timeline_history::Line;
+
+/// By timeline: the first segment from which the archive's files are not those of the service.
+pub(super) type Conflicts = BTreeMap<u32, u64>;
+
+/// What the service knows about WAL that is not on its present history.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Finding {
+    /// The first conflicting segment, if the service's own history has the same timeline number.
+    pub conflict_from: Option<u64>,
+    /// It needs no report: the service wrote it, or an operator has acknowledged it.
+    pub is_accepted: bool,
+}
+
+/// By timeline.
+pub(super) type Findings = BTreeMap<u32, Finding>;
+
+/// The conflicts among the findings. An acknowledgement does not make the files usable.
+pub(super) fn conflicts(findings: &Findings) -> Conflicts {
+    findings.iter().filter_map(|(timeline, it)| Some((*timeline, it.conflict_from?))).collect()
+}
+
+/// Whether the segment of this name is among the conflicts.
+pub(super) fn is_conflict(conflicts: &Conflicts, name: &str, segment_bytes: u64) -> bool {
+    let first = timeline_of(name).and_then(|timeline| conflicts.get(&timeline));
+    first.zip(segment_of(name, segment_bytes)).is_some_and(|(first, number)| number >= *first)
+}
+
+impl Catalog {
+    /// The timelines of a system that have a segment or a history file.
+    pub(super) fn timeline_numbers(&self, system: u64) -> BTreeSet<u32> {
+        let segments = self.segments.keys().filter(|(of, _)| *of == system);
+        let histories = self.histories.iter();
+        // A file without ancestors only reserves its number.
+        let begun = histories.filter(|((of, _), line)| *of == system && !line.ancestors.is_empty());
+        let of_segments = segments.filter_map(|(_, name)| timeline_of(name));
+        of_segments.chain(begun.map(|(_, line)| line.timeline)).collect()
+    }
+
+    /// The timeline that the next promotion must exceed (D9).
+    pub(super) fn highest_timeline(&self, live: &Live) -> Option<u32> {
+        let limit = live.timeline.saturating_add(MAX_SKIPPED_TIMELINES);
+        self.timeline_numbers(live.system).range(..=limit).next_back().copied()
+    }
+
+    /// The timelines of `line` that begin at another position in the archive's history file of that number.
+    pub(super) fn reused_timelines(&self, system: u64, line: &Line) -> Conflicts {
+        let children = line.ancestors.iter().skip(1).map(|it| it.timeline).chain([line.timeline]);
+        let differs = |(timeline, fork): &(u32, _)| {
+            let archived = self.histories.get(&(system, *timeline));
+            archived.and_then(|it| it.ancestors.last()).is_some_and(|theirs| theirs != *fork)
+        };
+        children.zip(&line.ancestors).filter(differs).map(|(timeline, _)| (timeline, 0)).collect()
+    }
+
+    /// The archive without the conflicting segments, and without the backups that need them.
+    pub(super) fn without(
+        mut self,
+        system: u64,
+        conflicts: &Conflicts,
+        segment_bytes: u64,
+    ) -> Self {
+        self.segments
+            .retain(|(of, name), _| *of != system || !is_conflict(conflicts, name, segment_bytes));
+        self.backups.retain(|it| {
+            let first = timeline_of(&it.first_segment).and_then(|it| conflicts.get(&it));
+            let last = it.stop.0.saturating_sub(1) / segment_bytes;
+            it.system != system || first.is_none_or(|first| last < *first)
+        });
+        self
+    }
+
+    /// The archive without the files that another server has stored under a timeline number of `line`.
+    pub fn without_reused_timelines(self, system: u64, line: &Line) -> Self {
+        let reused = self.reused_timelines(system, line);
+        // These conflicts cover whole timelines, so the size of a segment does not matter.
+        self.without(system, &reused, 16 << 20)
+    }
+
+    /// The findings that `known` lacks. `abandoned` has the timelines of the data that cutovers have kept.
+    pub(super) fn new_findings(
+        &self,
+        live: &Live,
+        known: &Findings,
+        abandoned: &BTreeSet<u32>,
+    ) -> Findings {
+        let higher =
+            self.timeline_numbers(live.system).into_iter().filter(|it| *it > live.timeline);
+        let higher = higher.map(|timeline| {
+            (timeline, Finding { conflict_from: None, is_accepted: abandoned.contains(&timeline) })
+        });
+        let reused = self.reused_timelines(live.system, &live.line()).into_iter();
+        let reused = reused.map(|(timeline, first)| {
+            (timeline, Finding { conflict_from: Some(first), is_accepted: false })
+        });
+        let is_new = |(timeline, found): &(u32, Finding)| {
+            let known = known.get(timeline);
+            known.is_none_or(|it| it.conflict_from.is_none() && found.conflict_from.is_some())
+        };
+        higher.chain(reused).filter(is_new).collect()
+    }
+
+    /// The detail of the condition `archive_foreign`; `None`: there is nothing to report.
+    pub(super) fn describe_findings(&self, live: &Live, findings: &Findings) -> Option<String> {
+        if findings.get(&live.timeline).is_some_and(|it| it.conflict_from.is_some()) {
+            return Some(format!(
+                "another server has archived different WAL on the primary's timeline {}, so new commits \
+                 cannot be archived. Run `regent switchover` to begin a new timeline",
+                live.timeline
+            ));
+        }
+        let listed = self.timeline_numbers(live.system);
+        let open =
+            findings.iter().filter(|(timeline, it)| !it.is_accepted && listed.contains(timeline));
+        let (timeline, finding) = open.max_by_key(|(_, it)| it.conflict_from.is_some())?;
+        Some(match finding.conflict_from {
+            Some(_) => format!(
+                "the archive has another server's WAL in place of this service's on timeline {timeline}, \
+                 so the service's commits of that time cannot be restored"
+            ),
+            None => format!(
+                "another server, such as a restored copy, has written timeline {timeline} into this \
+                 service's archive"
+            ),
+        })
+    }
+
+    /// Fails if the route would replay another server's WAL under the names of its own history. `own` is the
+    /// instance's data, unless an operator has chosen the history.
+    pub(super) fn refuse_reused(&self, route: &Route, own: Option<&Live>) -> Result<(), String> {
+        let (system, line) = (route.backup.system, &route.line);
+        let own = own.filter(|it| it.system == system && it.timeline == line.timeline);
+        let mut reused = self.reused_timelines(system, line);
+        reused.extend(own.iter().flat_map(|it| self.reused_timelines(system, &it.line())));
+        refuse(route, &reused)
+    }
+}
+
+/// Fails if the route needs a conflicting segment.
+pub(super) fn refuse(route: &Route, conflicts: &Conflicts) -> Result<(), String> {
+    let Route { line, segment_bytes, segments: (first, last), last_archived, .. } = route;
+    // The replay ends at the first commit after its target, which may be in the next segment.
+    let numbers = *first..=(last + 1).min(*last_archived);
+    let mut names = numbers.map(|number| line.file_of(number, *segment_bytes));
+    match names.find(|name| is_conflict(conflicts, name, *segment_bytes)) {
+        Some(name) => Err(format!(
+            "the archive has another server's WAL in place of the segment {name}. Choose an earlier \
+             time, or a time after a later backup"
+        )),
+        None => Ok(()),
+    }
+}

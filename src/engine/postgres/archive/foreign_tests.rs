@@ -1,0 +1,89 @@
+//! Archives into which a second server has written (R11).
+
+use std::collections::BTreeSet;
+
+use regent_core::time::WallMs;
+
+use super::catalog::Live;
+use super::foreign::{Finding, Findings, conflicts};
+use super::route::Wanted;
+use super::tests::{FAILOVER, catalog, find, route};
+
+/// A copy was restored to second 250, and has run beside the service of [`FAILOVER`] since second 420.
+const COPY: &str = "history 7 00000004.history 420 1 0/4000100 no recovery target specified
+wal 7 000000040000000000000004 480 210 stop 420 430 stop 440 450 460 470
+wal 7 000000040000000000000005 700 580 600 610 620 630 690";
+
+/// The service began its own timeline 4 at another position than the copy, and then timeline 5.
+const OWN_FOUR: &str = "1 0/5000100\n3 0/7000100";
+const FIVE: &str = "history 7 00000005.history 800 1 0/5000100 x;3 0/7000100 x;4 0/9000100 x
+wal 7 000000040000000000000007 740 710 720
+wal 7 000000040000000000000008 750 730 740
+wal 7 000000050000000000000009 900 stop 800 810 890";
+
+fn live(timeline: u32, history: &str) -> Live {
+    let histories = [(timeline, history.to_owned())].into();
+    Live { system: 7, timeline, segment_bytes: 16 << 20, histories, ..Live::default() }
+}
+
+#[test]
+fn a_copy_that_outlives_the_service_is_not_chosen_without_asking() {
+    let both = format!("{FAILOVER}\n{COPY}");
+    let stopped_copy = both.replace("600 610 620 630 690", "600 690 stop");
+    for (text, to_s) in [(&both, None), (&both, Some(625)), (&stopped_copy, None)] {
+        for own in [None, Some(live(3, "1 0/5000100"))] {
+            let question = route(text, to_s, own.as_ref()).expect_err("two servers ran");
+            assert!(question.starts_with("two histories went on at the same time"), "{question}");
+        }
+    }
+}
+
+#[test]
+fn an_earlier_restore_in_place_is_not_taken_for_a_second_service() {
+    let staged = COPY
+        .replace("580 600 610 620 630 690", "600\nwal 7 000000040000000000000006 700 stop 610 690");
+    for to_s in [None, Some(650)] {
+        let found = route(&format!("{FAILOVER}\n{staged}"), to_s, None);
+        assert!(found.as_ref().is_ok_and(|it| it.starts_with("one on 4")), "{found:?}");
+    }
+}
+
+#[test]
+fn a_foreign_timeline_is_reported_beyond_the_next_promotion_until_it_is_accepted() {
+    let (archive, none) = (catalog(&format!("{FAILOVER}\n{COPY}")), BTreeSet::new());
+    let (before, after) = (live(3, "1 0/5000100"), live(5, "1 0/5000100\n3 0/7000100"));
+    assert_eq!(archive.highest_timeline(&before), Some(4));
+    let mut findings = archive.new_findings(&before, &Findings::new(), &none);
+    assert_eq!(findings, [(4, Finding::default())].into());
+    assert_eq!(archive.new_findings(&after, &findings, &none), Findings::new());
+    let detail = archive.describe_findings(&after, &findings).expect("a condition");
+    assert!(detail.contains("has written timeline 4"), "{detail}");
+    assert_eq!(catalog(FAILOVER).describe_findings(&after, &findings), None, "it has expired");
+    findings.insert(4, Finding { conflict_from: None, is_accepted: true });
+    assert_eq!(archive.describe_findings(&after, &findings), None);
+
+    let after_back = archive.new_findings(&before, &Findings::new(), &[4].into());
+    assert_eq!(archive.describe_findings(&before, &after_back), None);
+}
+
+#[test]
+fn a_timeline_that_two_servers_have_used_ends_the_window_and_is_never_replayed() {
+    let text = format!("{FAILOVER}\n{COPY}\n{FIVE}");
+    let (archive, five) = (catalog(&text), live(5, &format!("{OWN_FOUR}\n4 0/9000100")));
+    let findings = archive.new_findings(&five, &Findings::new(), &BTreeSet::new());
+    assert!(
+        archive.describe_findings(&five, &findings).expect("one").contains("cannot be restored")
+    );
+    assert_eq!(archive.coverage(&five, 10).gap, None, "the names alone look complete");
+    let own = archive.clone().without(7, &conflicts(&findings), 16 << 20).coverage(&five, 10);
+    assert_eq!(own.gap.as_deref(), Some("000000040000000000000007"));
+    assert!(own.restorable.windows.iter().all(|(_, to)| to.0 <= 590_000), "{own:?}");
+
+    let is_refused = |to_s: u64, history: &str, own: Option<&Live>| {
+        let (to, history) = (Some(WallMs(to_s * 1_000)), history.parse().ok());
+        let found = find(&text, Wanted { to, history, ..Wanted::default() }, None).expect("a way");
+        archive.refuse_reused(&found, own).is_err()
+    };
+    assert!(is_refused(850, "5", None) && !is_refused(150, "5", None));
+    assert!(is_refused(460, "4", Some(&live(4, OWN_FOUR))) && !is_refused(460, "4", None));
+}
