@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use regent_checkers::ledger::Shown;
 use serde_json::Value;
 
-use super::world::{Done, Stop, World, each};
+use super::world::{Done, Stop, TTL_MS, World, each};
 use crate::error::{Doing as _, Result, fail};
 use crate::interrupt;
 use crate::plan::Part;
@@ -289,6 +289,10 @@ impl World<'_> {
                 (word("writes"), word("primary"), self.members.clone());
             self.shown.push(Shown { at_ms: unix_ms(), writes, primary, instances });
         }
+        if !self.current.answers && health["writes"] != "ok" {
+            // The proof may arrive at any time.
+            drop(self.waive_fence());
+        }
         if !self.current.answers && health["problems"].to_string().contains("approval") {
             // A request may be withdrawn at any time.
             drop(self.approve(false));
@@ -319,6 +323,25 @@ impl World<'_> {
         }
         let flag = if waives { "--unproven-fence" } else { "" };
         self.aside(&format!("approve {service} {} --reason life {flag}", approval["id"]))
+    }
+
+    /// Repeats a granted approval with `--unproven-fence`, if its role change still waits for the proof of
+    /// the fence and the old primary is off. Under the policy of a lab, a plain approval waives nothing.
+    fn waive_fence(&self) -> Result {
+        let open = self.glance(&format!("operations list {} --open", self.service));
+        for operation in each(&open["operations"]).filter(|it| awaits_proof(it)) {
+            let (approval, from) = (&operation["approval"], operation["from"].as_str());
+            // The end of a lease or of a hold must get its chance to be the proof.
+            let proof_ms = if self.shape.lease || self.shape.degrade { 2 * TTL_MS } else { 0 };
+            let began_ms = operation["history"][0]["at_ms"].as_u64().doing("find a time")?;
+            if began_ms + proof_ms <= unix_ms()
+                && self.stage.processes(from.doing("find a primary")?, Part::Postgres).is_empty()
+            {
+                let (service, id) = (&self.service, &approval["id"]);
+                self.aside(&format!("approve {service} {id} --reason life --unproven-fence"))?;
+            }
+        }
+        Ok(())
     }
 
     /// Whether `holds` becomes true within this time.
@@ -380,6 +403,15 @@ impl World<'_> {
         }
         drop(self.aside("partitions list --timeout 3s"));
     }
+}
+
+/// Whether a role change has an approval that does not waive the fence, and no grant yet.
+fn awaits_proof(operation: &Value) -> bool {
+    let approval = &operation["approval"];
+    (operation["kind"] == "failover" || operation["kind"] == "switchover")
+        && operation["to"] == ""
+        && approval["answer"]["granted"] == true
+        && approval["without_out"] == false
 }
 
 fn last_lines(text: &str) -> String {

@@ -6,17 +6,16 @@
 use std::time::{Duration, Instant};
 
 use regent_checkers::{Op, Workload};
-use regent_core::id::{Revision, ServiceName};
 use regent_core::role::plan::Phase;
 use regent_lab::databases::look::redundant;
 use regent_lab::{Connections, wait_ready};
 use regent_rpc::convert::common::Freshness;
-use regent_rpc::pb::v1::{ApprovalTerms, Role};
+use regent_rpc::pb::v1::{Approval, ApprovalTerms, Role};
 
 use super::Stage;
 use super::load::Load;
 use super::processors::Ticks;
-use crate::error::{Doing as _, Error, Result, fail};
+use crate::error::{Error, Result, fail};
 use crate::interrupt;
 use crate::plan::{Layout, Part};
 
@@ -127,21 +126,53 @@ impl Stage {
     /// the old primary's machine, as an operator must. A weak instance that has rebooted needs such a yes.
     pub fn approve(&self) -> Result<Answer> {
         let client = self.client(&self.lab().endpoints(), Duration::from_secs(1))?;
-        self.runtime.block_on(async {
-            let open =
-                client.list_approvals(None, false, Freshness::Linearizable).await?.operations;
-            let of_a_service = open.into_iter().find(|operation| operation.service != super::PAIR);
-            let operation = of_a_service.doing("find an open approval")?;
-            let approval = operation.approval.doing("find an open approval")?;
-            let skips = |terms: &ApprovalTerms| terms.overrides.iter().any(|it| it == UNPROVEN);
-            let runs = || !self.processes(&operation.from, Part::Postgres).is_empty();
-            if approval.without_out && approval.terms.as_ref().is_none_or(skips) && runs() {
-                return Ok(Answer::LeftOpen(approval.question));
+        let listed =
+            self.runtime.block_on(client.list_operations(None, Freshness::Linearizable))?;
+        let ungranted = listed
+            .operations
+            .iter()
+            .filter(|it| !it.over && it.epoch.is_none() && it.service != super::PAIR);
+        for operation in ungranted {
+            let Some(approval) = &operation.approval else { continue };
+            let runs = !self.processes(&operation.from, Part::Postgres).is_empty();
+            let (id, question) = (approval.id.to_string(), approval.question.clone());
+            let mut words = vec!["approve", &operation.service, &id, "--reason", "jepsen"];
+            words.extend(["--timeout", "2s"]);
+            match reply_to(approval, runs) {
+                Reply::Nothing => continue,
+                Reply::LeaveOpen => return Ok(Answer::LeftOpen(question)),
+                Reply::Approve => {}
+                Reply::WaiveFence => words.push("--unproven-fence"),
             }
-            let service = ServiceName::parse(&operation.service)?;
-            client.answer_approval(&service, Revision(approval.id), true, "jepsen").await?;
-            Ok(Answer::Granted(approval.question))
-        })
+            self.verb(&words)?;
+            return Ok(Answer::Granted(question));
+        }
+        fail("cannot find an open approval")
+    }
+}
+
+/// What a careful operator does about an approval request.
+#[derive(Debug, PartialEq, Eq)]
+enum Reply {
+    Nothing,
+    LeaveOpen,
+    Approve,
+    WaiveFence,
+}
+
+/// Under the policy of a lab, a plain approval waives nothing. So the fence is waived if the old primary is
+/// off and no time limit will prove that, even after a plain approval. A proof that exists takes precedence.
+fn reply_to(approval: &Approval, old_primary_runs: bool) -> Reply {
+    let terms = approval.terms.as_ref();
+    let skips = |terms: &ApprovalTerms| terms.overrides.iter().any(|it| it == UNPROVEN);
+    let yes_waives = approval.without_out && terms.is_none_or(skips);
+    let may_waive = !old_primary_runs && terms.is_some_and(|it| it.ends_after_ms.is_none());
+    match &approval.answer {
+        None if yes_waives && old_primary_runs => Reply::LeaveOpen,
+        None if may_waive => Reply::WaiveFence,
+        None => Reply::Approve,
+        Some(answer) if answer.granted && !approval.without_out && may_waive => Reply::WaiveFence,
+        Some(_) => Reply::Nothing,
     }
 }
 
@@ -158,7 +189,28 @@ fn is_settled(role: &Role) -> Result {
 
 #[cfg(test)]
 mod tests {
+    use regent_rpc::pb::v1::ApprovalAnswer;
+
     use super::*;
+
+    #[test]
+    fn the_fence_is_waived_only_for_a_primary_that_is_off_and_has_no_time_limit() {
+        use Reply::{Approve, LeaveOpen, Nothing, WaiveFence};
+        let replies = |granted: Option<bool>, ends_after_ms| {
+            let approval = Approval {
+                terms: Some(ApprovalTerms { ends_after_ms, ..ApprovalTerms::default() }),
+                answer: granted.map(|granted| ApprovalAnswer { granted, ..Default::default() }),
+                ..Approval::default()
+            };
+            [true, false].map(|runs| reply_to(&approval, runs))
+        };
+        assert_eq!(replies(None, None), [Approve, WaiveFence]);
+        assert_eq!(replies(None, Some(9_000)), [Approve, Approve]);
+        assert_eq!(replies(Some(true), None), [Nothing, WaiveFence]);
+        assert_eq!(replies(Some(false), None), [Nothing, Nothing]);
+        let waiving = Approval { without_out: true, ..Approval::default() };
+        assert_eq!([true, false].map(|runs| reply_to(&waiving, runs)), [LeaveOpen, Approve]);
+    }
 
     #[test]
     fn a_role_change_without_an_open_fence_is_not_settled() {
