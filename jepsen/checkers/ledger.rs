@@ -54,6 +54,8 @@ pub struct Ledger {
     pub rewinds: Vec<Rewind>,
     /// Rows that a shown loss took. A restore may or may not have them.
     pub lost: BTreeSet<usize>,
+    /// Rows that every instance was seen to have on its disk, so that no failover can lose them.
+    pub replicated: BTreeSet<usize>,
 }
 
 /// How the rows of a database differ from the ledger.
@@ -106,17 +108,6 @@ impl Ledger {
                 .collect(),
             extra: rows.iter().copied().filter(|it| self.has(*it, taken) == Some(false)).collect(),
         }
-    }
-
-    /// Whether the shown losses cover these missing rows. A loss is a time, or `None` if it was shown as
-    /// unknown.
-    pub fn is_covered(&self, missing: &[usize], losses_ms: &[Option<u64>]) -> bool {
-        let runs = missing.chunk_by(|one, next| self.writes[*one].at == self.writes[*next].at);
-        let span = |run: &[usize]| {
-            self.writes[run[run.len() - 1]].begun_ms.saturating_sub(self.writes[run[0]].ended_ms)
-        };
-        let needed_ms: u64 = runs.map(|run| span(run).max(1)).sum();
-        losses_ms.iter().copied().sum::<Option<u64>>().is_none_or(|shown_ms| needed_ms <= shown_ms)
     }
 
     /// The acknowledged rows, oldest first.
@@ -214,15 +205,6 @@ mod tests {
         // The way back returns to the data from before the restore.
         ledger.rewinds.push(Rewind { at_ms: 750, to_ms: 449 });
         assert_eq!(differs(&ledger, &[0, 1, 2, 3, 4, 8], 999), (vec![], vec![]));
-    }
-
-    #[test]
-    fn only_a_shown_loss_of_that_length_covers_missing_rows() {
-        let (ledger, missing) = (steady(9), [3, 4, 5]);
-        let covers = |losses: &[Option<u64>]| ledger.is_covered(&missing, losses);
-        assert!(covers(&[Some(190)]) && covers(&[Some(0), None]));
-        assert!(!covers(&[Some(189)]) && !covers(&[]));
-        assert!(!ledger.is_covered(&[3], &[Some(0)]));
     }
 
     #[test]

@@ -14,6 +14,7 @@ pub mod history;
 #[cfg(test)]
 mod known_tests;
 pub mod ledger;
+pub mod losses;
 mod plant;
 pub mod promises;
 mod read;

@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use regent_checkers::losses::{self, Circumstances, Replacement};
 use regent_lab::databases::APP;
 use regent_report::life::{Condition, Layout, Move, Pause, Step};
 
 use super::world::{Done, Stop, World, each};
+use crate::error::{Doing as _, Error};
 use crate::run::unix_ms;
 use crate::stage::processors::Ticks;
 
@@ -82,7 +84,7 @@ impl World<'_> {
                 return Err(Stop::Wrong("primaries", format!("{one} and {other} are primaries")));
             }
         }
-        self.judge_rows()?;
+        self.judge_rows(taken)?;
         self.judge_application(allowed_ms, ticks);
         Ok(())
     }
@@ -129,7 +131,7 @@ impl World<'_> {
     }
 
     /// Compares each partition's rows on the instance that has acknowledged its newest one.
-    fn judge_rows(&mut self) -> Done {
+    fn judge_rows(&mut self, step: &Move) -> Done {
         for part in self.application.parts.clone() {
             let (rows, taken) = crate::stage::retry(HEALS, || {
                 let from_ms = unix_ms();
@@ -143,35 +145,51 @@ impl World<'_> {
                 Ok((self.rows(&newest.unwrap_or_default().at, part)?, (from_ms, unix_ms())))
             })?;
             let found = self.application.ledger.lock().compare(part, &rows, taken);
-            let is_shown = |world: &Self| -> Done<bool> {
-                let losses = world.shown_losses()?;
-                Ok(world.application.ledger.lock().is_covered(&found.missing, &losses))
-            };
-            if !found.extra.is_empty() || !found.missing.is_empty() && !is_shown(self)? {
+            if !found.extra.is_empty() {
                 return Err(Stop::Wrong("rows", describe(&found)));
+            }
+            // The list is read after each step, so that a changed key is noticed before it matters.
+            let replacements = self.replacements(step)?;
+            let explained =
+                losses::explain(&self.application.ledger.lock(), &found.missing, &replacements);
+            if let Err(why) = explained {
+                return Err(Stop::Wrong("rows", format!("{}: {why}", describe(&found))));
             }
             if !found.missing.is_empty() {
                 self.story.note(&format!("a shown loss took {} rows", found.missing.len()));
                 self.application.ledger.lock().lost.extend(found.missing);
             }
+            let everywhere = self.rows_of_all_instances(part).unwrap_or_default();
+            self.application.ledger.lock().replicated.extend(everywhere);
         }
         Ok(())
     }
 
-    /// The bounds of the losses that failovers and takeovers have shown since the last judgement.
-    fn shown_losses(&self) -> Done<Vec<Option<u64>>> {
-        let all = self.read("operations list")?;
-        let is_new = |operation: &&serde_json::Value| {
-            each(&operation["history"]).any(|phase| phase["at_ms"].as_u64() >= Some(self.judged_ms))
+    /// `None`: an instance cannot be asked, or keeps its rows only in memory.
+    fn rows_of_all_instances(&self, part: u32) -> Option<BTreeSet<usize>> {
+        if self.shape.is_valkey() || self.sound() != self.members {
+            return None;
+        }
+        let mut each_one = self.members.iter().map(|name| self.rows(name, part).ok());
+        let first = each_one.next()??;
+        each_one.try_fold(first, |common, rows| Some(&common & &rows?))
+    }
+
+    /// The role changes that Regent lists, with the loss that each one may have caused in this step.
+    fn replacements(&self, step: &Move) -> Done<Vec<Replacement>> {
+        let has_second_fault = step.under.iter().any(|it| it.hinders_standby());
+        let mut known = Circumstances {
+            judged_ms: self.judged_ms,
+            may_lose: self.shape.lease || self.shape.degrade || has_second_fault,
+            ..Circumstances::default()
         };
-        let may_lose = |it: &&serde_json::Value| {
-            it["kind"] == "takeover" || it["kind"] == "failover" && !it["epoch"].is_null()
-        };
-        Ok(each(&all["operations"])
-            .filter(may_lose)
-            .filter(is_new)
-            .map(|it| it["loss"]["ms"].as_u64())
-            .collect())
+        for instance in self.stage.databases().instances {
+            if let Some(site) = instance.site {
+                known.sites.entry(site).or_default().push(instance.id);
+            }
+        }
+        let all = losses::replacements(&self.read("operations list")?, &known).map_err(Error);
+        Ok(all.doing("read the output of `regent operations list`")?)
     }
 
     /// Whether all standbys stream, all nodes answer, and no operation is open.
@@ -188,8 +206,7 @@ impl World<'_> {
 
     /// Waits for the end of the repairs that a step has left. Only a condition may keep them open.
     pub fn settle(&mut self) -> Done {
-        let hinders = |it: Condition| it.takes_spare() || it == Condition::NearlyFullDisk;
-        if self.lasting.iter().any(|lasting| hinders(lasting.condition)) {
+        if self.lasting.iter().any(|lasting| lasting.condition.hinders_standby()) {
             let is_calm = |world: &Self| {
                 let sound = world.sound();
                 world.streaming().iter().filter(|name| sound.contains(name)).count() + 1

@@ -175,6 +175,12 @@ impl Step {
         }
     }
 
+    /// Whether its purpose is to give the primary's role to another instance.
+    pub fn changes_primary(self) -> bool {
+        use Step::*;
+        matches!(self, Switchover | ScheduledSwitchover | Failover | LoseHost | LoseRegion)
+    }
+
     /// Whether it is a fault. A second fault beside it may stop writes for as long as both last.
     pub fn is_fault(self) -> bool {
         use Step::*;
@@ -253,6 +259,20 @@ impl Condition {
     /// Whether it takes the spare instance. A life has at most one such condition at a time.
     pub fn takes_spare(self) -> bool {
         matches!(self, Self::DeadStandby | Self::SlowReplay | Self::Cut | Self::FailingStart)
+    }
+
+    /// Whether a standby may lag or be down because of it.
+    pub fn hinders_standby(self) -> bool {
+        self.takes_spare() || self == Self::NearlyFullDisk
+    }
+
+    /// The key under which `regent explain` shows that the primary's renewals promise this policy.
+    pub fn promise(self) -> Option<&'static str> {
+        match self {
+            Self::Holds => Some("hold"),
+            Self::HardRpo => Some("rpo"),
+            _ => None,
+        }
     }
 }
 
