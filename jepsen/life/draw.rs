@@ -12,6 +12,13 @@ const CANDIDATES: usize = 12;
 const BEFORE_THE_UPGRADE: [Step; 5] =
     [Step::Switchover, Step::CrashPostgres, Step::Backup, Step::BulkLoad, Step::ChangeSetting];
 
+/// The role changes that each life takes in a row under each promise that its shape can make: a hold in lease
+/// mode, and a hard RPO. Chance alone hardly ever combines these few steps with these two conditions.
+const UNDER_A_PROMISE: [&[Step]; 2] = [
+    &[Step::LoseHost, Step::LoseRegion, Step::Failover],
+    &[Step::Switchover, Step::ScheduledSwitchover],
+];
+
 type Random = rand::rngs::StdRng;
 
 /// Draws a life whose shape is `allowed`, from the steps of `among` that fit it; without any, from all steps.
@@ -20,6 +27,7 @@ pub fn draw(seed: u64, tried: &Coverage, among: &[Step], allowed: impl Fn(&Shape
     let (mut random, mut tried) = (Random::seed_from_u64(seed), tried.clone());
     let mut life = Life { seed, shape: shape(&mut random, allowed), steps: Vec::new() };
     let upgrade_at = (life.shape.origin == Origin::Previous).then(|| random.random_range(0..3));
+    let reserved = if among.is_empty() { reserve(&life.shape, &mut random) } else { Vec::new() };
     let mut under = Vec::new();
     while life.steps.len() < STEPS {
         let earlier: Vec<_> = life.steps.iter().map(|it| it.step).collect();
@@ -28,7 +36,13 @@ pub fn draw(seed: u64, tried: &Coverage, among: &[Step], allowed: impl Fn(&Shape
             Some(at) if earlier.len() == at => vec![Step::UpgradeRegent],
             _ => Step::ALL.to_vec(),
         };
-        if upgrade_at.is_none_or(|at| earlier.len() >= at) {
+        if let Some((_, promise, changes)) = reserved.iter().find(|it| it.0 == earlier.len()) {
+            // A fault or a pause beside it could void the promise, or prevent the role change.
+            under.retain(|it: &Condition| it.is_policy() && it != promise);
+            under.truncate(1);
+            under.push(*promise);
+            steps = changes.to_vec();
+        } else if upgrade_at.is_none_or(|at| earlier.len() >= at) {
             let open = |condition: &Condition| {
                 let own = steps.iter().filter(|it| among.is_empty() || among.contains(it));
                 own.filter(|step| !tried.under.contains(&(**step, *condition))).count()
@@ -57,6 +71,19 @@ pub fn draw(seed: u64, tried: &Coverage, among: &[Step], allowed: impl Fn(&Shape
         tried.add(&life.shape, &life.steps);
     }
     life
+}
+
+/// The places of [`UNDER_A_PROMISE`] in a life, each with its condition and its choice of steps. They follow
+/// the upgrade from the previous release, which is one of the first three steps.
+fn reserve(shape: &Shape, random: &mut Random) -> Vec<(usize, Condition, &'static [Step])> {
+    let mut all = Vec::new();
+    for (promise, places) in [(Condition::Holds, 3..9), (Condition::HardRpo, 10..STEPS - 1)] {
+        if promise.fits(shape) && shape.has_spare() {
+            let places = random.random_range(places)..;
+            all.extend(places.zip(UNDER_A_PROMISE).map(|(at, steps)| (at, promise, steps)));
+        }
+    }
+    all
 }
 
 /// A step that replaces data or restarts servers leaves more behind for later steps, so it comes more often.
@@ -110,6 +137,26 @@ mod tests {
             assert_eq!(life.flaw(), None);
             let upgrades = life.steps.iter().filter(|it| it.step == Step::UpgradeRegent).count();
             assert_eq!(upgrades, usize::from(life.shape.origin == Origin::Previous));
+        }
+    }
+
+    #[test]
+    fn lives_regularly_fail_over_and_switch_over_under_a_hold_and_under_a_hard_rpo() {
+        // The published lives may have tried these pairs, and a later release needs them all the same.
+        let tried = Coverage::possible();
+        let lives = Vec::from_iter((0..200).map(|seed| draw(seed, &tried, &[], |_| true)));
+        for promise in [Condition::Holds, Condition::HardRpo] {
+            let count = |is_fault| {
+                let is_wanted = |it: &Move| {
+                    it.step.changes_primary()
+                        && it.step.is_fault() == is_fault
+                        && it.under.contains(&promise)
+                        && it.under.iter().all(|condition| condition.is_policy())
+                };
+                lives.iter().filter(|life| life.steps.iter().any(is_wanted)).count()
+            };
+            let counts = [true, false].map(count);
+            assert!(counts.iter().all(|count| *count >= lives.len() / 10), "{promise}: {counts:?}");
         }
     }
 

@@ -25,7 +25,14 @@ pub fn is_chore(step: Step) -> bool {
 
 /// Takes a step. `pick` chooses among its variants.
 pub fn take(world: &mut World, step: Step, pick: u64) -> Done {
-    let take: fn(&mut World, u64) -> Done = match step {
+    if step.changes_primary() {
+        policies::await_promises(world)?;
+    }
+    action(step)(world, pick)
+}
+
+fn action(step: Step) -> fn(&mut World, u64) -> Done {
+    match step {
         Step::Switchover => roles::switch_over,
         Step::ScheduledSwitchover => roles::schedule,
         Step::Failover => roles::fail_over,
@@ -110,6 +117,5 @@ pub fn take(world: &mut World, step: Step, pick: u64) -> Done {
         Step::Refill => pair::refill,
         Step::Takeover => pair::take_over,
         Step::PairMigration => pair::migrate,
-    };
-    take(world, pick)
+    }
 }

@@ -28,6 +28,21 @@ fn promised(world: &mut World, key: &str) -> Done {
     })
 }
 
+/// Waits until the declared promises are in force. A role change right after the declaration would otherwise
+/// run without them. Beside a fault or a pause, the primary may rightly promise nothing.
+pub fn await_promises(world: &mut World) -> Done {
+    let conditions = Vec::from_iter(world.lasting.iter().map(|it| it.condition));
+    if conditions.iter().any(|it| it.hinders_standby() || *it == Condition::Paused) {
+        return Ok(());
+    }
+    for key in conditions.into_iter().filter_map(Condition::promise) {
+        world.needs_level(19)?;
+        promised(world, key)?;
+        world.story.note(&format!("a renewal names the {key}"));
+    }
+    Ok(())
+}
+
 /// All nodes are off for two leases. The judge of pauses sees whether writes went on.
 pub fn lose_nodes(world: &mut World, _: u64) -> Done {
     under(world, Condition::Holds, |world| {
