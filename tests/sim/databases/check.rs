@@ -14,7 +14,7 @@ use regent_core::state::role::row::ServiceRole;
 use regent_core::state::version::{LOSS_LEVEL, REPORTS_LEVEL};
 
 use super::agent::Agent;
-use super::plan::{index_of, instance_name, service_name};
+use super::plan::{HARD_RPO_MS, index_of, instance_name, service_name};
 use super::world::World;
 use super::{LIVENESS_MS, Stats};
 use crate::agents::Class;
@@ -289,13 +289,15 @@ impl World {
         let ids: BTreeSet<u64> = lost.iter().map(|it| it.id).collect();
         let by_people = grant.complete == Some(CompleteProof::Approved)
             || grant.out == Some(OutProof::Approved);
-        let is_promised = self.plan.holds && grant.out == Some(OutProof::Lapsed)
-            || self.plan.hard_rpo_ms > 0
-                && grant.loss.ms.is_some_and(|ms| ms <= self.plan.hard_rpo_ms);
-        if (grant.out == Some(OutProof::HoldLapsed) || is_promised) && grant.loss.ms.is_some() {
+        let is_excused = self.check.copied || lost.iter().all(|it| it.struck);
+        let is_promised = self.plan.may_hold && grant.out == Some(OutProof::Lapsed)
+            || self.plan.may_block && grant.loss.ms.is_some_and(|ms| ms <= HARD_RPO_MS);
+        let is_shown =
+            grant.out == Some(OutProof::HoldLapsed) || is_promised || by_people && !is_excused;
+        if is_shown && grant.loss.ms.is_some() {
             // People have allowed the figure that they were shown, and no more.
             self.judge_loss(&grant, &lost, u64::MAX);
-        } else if by_people || self.check.copied || lost.iter().all(|it| it.struck) {
+        } else if by_people || is_excused {
             self.check.stats.excused += lost.len() as u64;
         } else if grant.complete == Some(CompleteProof::WithinBound) {
             let most = self.plan.spec().policy.loss_bound.max_ms.max(LossBound::usual_ms(4_500));

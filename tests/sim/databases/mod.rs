@@ -263,6 +263,8 @@ pub struct Stats {
     pub fetched: u64,
     /// Standbys that switched to a relay.
     pub relayed: u64,
+    /// Changes of the policy that turned a hold, a hard RPO or relays off or on.
+    pub toggled: u64,
     /// Servers of which a process outlived the fencer.
     pub outlived: u64,
     /// Runs in which a cloned host was taken for its instance.
@@ -327,6 +329,7 @@ impl Stats {
         self.fetches += other.fetches;
         self.fetched += other.fetched;
         self.relayed += other.relayed;
+        self.toggled += other.toggled;
         self.outlived += other.outlived;
         self.twins += other.twins;
         self.nudges += other.nudges;

@@ -9,7 +9,7 @@ use regent_core::state::role::plan;
 use regent_core::state::version::PREPARE_LEVEL;
 
 use super::net::End;
-use super::plan::{index_of, instance_name, service_name};
+use super::plan::{HARD_RPO_MS, index_of, instance_name, service_name};
 use super::world::{Place, World};
 use crate::agents::machine::{MS, SECOND, Time};
 
@@ -93,8 +93,23 @@ impl World {
         if self.plan.mode == Mode::Quorum && self.options.profile == super::Profile::Regions {
             self.plan.hold_limit_ms = [0, 5_000, 9_000, 14_000][self.random.index(4)];
         }
+        // A hunt for a rule needs the policy that its seed has drawn.
+        if self.options.mutant.is_none() {
+            self.toggle_policies();
+        }
         let spec = Box::new(self.plan.spec());
         self.person(&Command::Spec(SpecCommand::Put { spec, expect: Expect::Any, settings: None }));
+    }
+
+    /// Turns the hold, the hard RPO and relays off and on. The draws are from a copy of the generator, so
+    /// that a run without these policies stays the same.
+    fn toggle_policies(&mut self) {
+        let (plan, mut random) = (&mut self.plan, self.random.clone());
+        let before = plan.spec();
+        plan.holds = plan.may_hold && random.chance(600);
+        plan.hard_rpo_ms = if plan.may_block && random.chance(600) { HARD_RPO_MS } else { 0 };
+        plan.relays = random.chance(600);
+        self.check.stats.toggled += u64::from(plan.spec() != before);
     }
 
     /// People keep Regent's hands off for a while; some do so because something is about to break.

@@ -67,7 +67,14 @@ pub struct Plan {
     pub relays: bool,
     /// 0: there is no hard RPO.
     pub hard_rpo_ms: u64,
+    /// The run began with a hold in lease mode. Changes of the policy turn it off and on.
+    pub may_hold: bool,
+    /// The same for the hard RPO.
+    pub may_block: bool,
 }
+
+/// The hard RPO of the runs that have one.
+pub const HARD_RPO_MS: u64 = 5_000;
 
 impl Plan {
     pub fn draw(options: &Options, random: &mut Random) -> Self {
@@ -124,6 +131,8 @@ impl Plan {
             has_episodes: false,
             holds: false,
             hard_rpo_ms: 0,
+            may_hold: false,
+            may_block: false,
         };
         match options.profile {
             Profile::Proofs => plan.aimed(options, random),
@@ -152,9 +161,12 @@ impl Plan {
             Some(_) => false,
         };
         let blocks = is_drawn && options.profile == Profile::Regions;
+        let holds = is_drawn && self.mode == Mode::Lease && options.profile != Profile::Twins;
         Self {
-            holds: is_drawn && self.mode == Mode::Lease && options.profile != Profile::Twins,
-            hard_rpo_ms: if blocks { 5_000 } else { 0 },
+            holds,
+            hard_rpo_ms: if blocks { HARD_RPO_MS } else { 0 },
+            may_hold: holds,
+            may_block: blocks,
             ..self
         }
     }

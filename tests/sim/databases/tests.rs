@@ -190,6 +190,7 @@ fn witnesses_bound_the_loss_of_a_hold_in_lease_mode_and_of_a_hard_rpo() {
     for mode in [Mode::Quorum, Mode::Lease] {
         let stats = sum(&options(Profile::Regions, mode), 20);
         assert!(stats.blocks > 10 && stats.lost > 0, "{stats:?}");
+        assert!(stats.relayed > 30 && stats.toggled > 2, "{stats:?}");
     }
 }
 
