@@ -192,7 +192,7 @@ mod tests {
 
     use super::*;
 
-    /// Row N begins at 100 N and takes 10 ms. pg1 acknowledges rows 0 to 5, pg2 rows 6 to 8, and pg3 the rest.
+    /// Row N begins at 100 N and takes 10 ms. pg1 has written rows 0 to 5, pg2 6 to 8, and pg3 the rest.
     fn ledger() -> Ledger {
         let write = |n: u64| Write {
             begun_ms: 100 * n,

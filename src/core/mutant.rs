@@ -196,6 +196,78 @@ pub enum Mutant {
     LoneHoldAsks,
     /// V4: the loss of an area in a drill grants only a candidate with each commit.
     DrillLosesNothing,
+    /// B3b: a fence that the leader opens admits quarantined data.
+    LastCopyByOperator,
+    /// B3b: the receipt of an instance in doubt counts for OUT and COMPLETE.
+    DoubtedReceipt,
+    /// B3b: an approval request outlasts the disk of its candidate.
+    ApprovalBindsDisk,
+    /// B3b: admitted data stays out of quarantine after the failover is aborted.
+    AbortQuarantines,
+    /// B3b: the doubt ends with the grant, before the new set is covered.
+    DoubtUntilCovered,
+    /// D20: a standby that could be in the sync set gets a relay.
+    MemberWithoutRelay,
+    /// D21: a member of the sync set or a witness clones a declared source without a proof.
+    CloneSourceMayLag,
+    /// K8, H8: an instance with a new disk remains a witness.
+    NewDiskIsNoWitness,
+    /// K8: after a lapse, any fencer continues the hold.
+    HoldOfSameFencer,
+    /// K8, A5: a start on another host proves the end of a hold without witnesses.
+    OwnHostProves,
+    /// K7: a newly declared hold begins before a renewal that names it is in the log.
+    HoldAfterCommit,
+    /// H7: renewals promise a newly declared RPO although the standbys already lack more.
+    RpoNamedWhenKept,
+    /// H7: a block ends with the policy, although the log still has the promise.
+    RpoOutlastsPolicy,
+    /// H8: the RPO bounds the loss although the agent has started again since its promise.
+    RpoOfThisStart,
+    /// H8: every grant in another region lifts the block.
+    LiftIsChosen,
+    /// H8: the block stays lifted after a renewal has promised the RPO again.
+    LiftEnds,
+    /// Q6: reports also keep a session that has named a grant.
+    ReportExtendsNoRight,
+    /// Q6: a new leader ignores that reports to the former leader may have kept a session.
+    NewTermKeepsSessions,
+    /// Q7: a resting primary compares its clock rarely although its lapse can be a proof.
+    ClockComparedOften,
+    /// Q8: the leader expires any number of sessions at once.
+    ExpiriesLimited,
+    /// Q8: the limit also delays an expiry that a failover waits for.
+    ProofsExpireAtOnce,
+    /// C1: renewals do not extend the deadline during a promotion.
+    PromotionExtended,
+    /// F2: a renewal arms the fencer before the step of the promotion has done so.
+    PromotionArmsFirst,
+    /// E2: a primary with standbys replaces its fencer, and so loses its lease.
+    PrimaryKeepsFencer,
+    /// O1: a copy streams although the commits of the source would wait for it.
+    SourceNeverWaits,
+    /// O1: a copy follows a primary on an older timeline than its own.
+    SourceIsNewest,
+    /// O2: the first grant gives the role to a copy.
+    NoFirstGrantToCopy,
+    /// O2: a declaration can end the following without a takeover.
+    FollowStaysDeclared,
+    /// O2: an approval outlasts a change of the listed hosts.
+    ApprovalNamesHosts,
+    /// O2: `apply` grants a takeover without an approval.
+    TakeoverApproved,
+    /// O3: a probe from before the command counts.
+    ProbedSinceCommand,
+    /// O3: a takeover proceeds although an agent has found a writable host.
+    NoWritableSource,
+    /// D20: a stream from a relay has the standby's own name.
+    RelayedName,
+    /// D21: a clone of a standby needs no checkpoint that the primary wrote after the clone began.
+    CloneHasMark,
+    /// R10: a standby links its relation files wherever its copy has stopped.
+    LinksAtCheckpoint,
+    /// O5: a promoted copy keeps the epochs of the source's own Regent.
+    ForeignEpochsRemoved,
     /// R2: an agent obeys an older order of a cutover. The simulator leaves it out with `--omit`.
     OrdersRise,
     /// S10: the log acknowledges an entry before its fdatasync.
@@ -216,7 +288,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// The rules that the simulator and the tests of the core leave out, with their names on a command line.
-    pub const ALL: [(Self, &'static str); 89] = [
+    pub const ALL: [(Self, &'static str); 121] = [
         (Self::OutCounts, "out-counts"),
         (Self::CompleteOverSets, "complete-over-sets"),
         (Self::FreeReceipt, "free-receipt"),
@@ -292,6 +364,38 @@ impl Mutant {
         (Self::CanaryAlone, "canary-alone"),
         (Self::FailureStopsMove, "failure-stops-move"),
         (Self::FollowCompares, "follow-compares"),
+        (Self::LastCopyByOperator, "last-copy-by-operator"),
+        (Self::DoubtedReceipt, "doubted-receipt"),
+        (Self::ApprovalBindsDisk, "approval-binds-disk"),
+        (Self::AbortQuarantines, "abort-quarantines"),
+        (Self::DoubtUntilCovered, "doubt-until-covered"),
+        (Self::MemberWithoutRelay, "member-without-relay"),
+        (Self::CloneSourceMayLag, "clone-source-may-lag"),
+        (Self::NewDiskIsNoWitness, "new-disk-is-no-witness"),
+        (Self::HoldOfSameFencer, "hold-of-same-fencer"),
+        (Self::OwnHostProves, "own-host-proves"),
+        (Self::HoldAfterCommit, "hold-after-commit"),
+        (Self::RpoNamedWhenKept, "rpo-named-when-kept"),
+        (Self::RpoOutlastsPolicy, "rpo-outlasts-policy"),
+        (Self::RpoOfThisStart, "rpo-of-this-start"),
+        (Self::LiftIsChosen, "lift-is-chosen"),
+        (Self::LiftEnds, "lift-ends"),
+        (Self::ReportExtendsNoRight, "report-extends-no-right"),
+        (Self::NewTermKeepsSessions, "new-term-keeps-sessions"),
+        (Self::ClockComparedOften, "clock-compared-often"),
+        (Self::ExpiriesLimited, "expiries-limited"),
+        (Self::ProofsExpireAtOnce, "proofs-expire-at-once"),
+        (Self::PromotionExtended, "promotion-extended"),
+        (Self::PromotionArmsFirst, "promotion-arms-first"),
+        (Self::PrimaryKeepsFencer, "primary-keeps-fencer"),
+        (Self::SourceNeverWaits, "source-never-waits"),
+        (Self::SourceIsNewest, "source-is-newest"),
+        (Self::NoFirstGrantToCopy, "no-first-grant-to-copy"),
+        (Self::FollowStaysDeclared, "follow-stays-declared"),
+        (Self::ApprovalNamesHosts, "approval-names-hosts"),
+        (Self::TakeoverApproved, "takeover-approved"),
+        (Self::ProbedSinceCommand, "probed-since-command"),
+        (Self::NoWritableSource, "no-writable-source"),
         (Self::EachWitness, "each-witness"),
         (Self::WitnessesBind, "witnesses-bind"),
         (Self::HoldNeedsWitness, "hold-needs-witness"),
@@ -323,9 +427,17 @@ impl Mutant {
         (Self::DoubtPassesOn, "doubt-passes-on"),
     ];
 
+    /// The rules that tests of the engine notice (`engine/tests/pg/mutants.rs`, `staging/bundle.rs`).
+    pub const OF_THE_ENGINE: [(Self, &'static str); 4] = [
+        (Self::RelayedName, "relayed-name"),
+        (Self::CloneHasMark, "clone-has-mark"),
+        (Self::LinksAtCheckpoint, "links-at-checkpoint"),
+        (Self::ForeignEpochsRemoved, "foreign-epochs-removed"),
+    ];
+
     /// The rules that tests of the core notice (`decide/roles/tests/mutants.rs`). The simulator hunts the
     /// others.
-    pub const OF_THE_CORE: [Self; 43] = [
+    pub const OF_THE_CORE: [Self; 75] = [
         Self::SourceStayedDown,
         Self::FormerPrimaryFenced,
         Self::WaitsAfterDetach,
@@ -352,6 +464,38 @@ impl Mutant {
         Self::PolicyGuarded,
         Self::HookVerified,
         Self::HookEnds,
+        Self::LastCopyByOperator,
+        Self::DoubtedReceipt,
+        Self::ApprovalBindsDisk,
+        Self::AbortQuarantines,
+        Self::DoubtUntilCovered,
+        Self::MemberWithoutRelay,
+        Self::CloneSourceMayLag,
+        Self::NewDiskIsNoWitness,
+        Self::HoldOfSameFencer,
+        Self::OwnHostProves,
+        Self::HoldAfterCommit,
+        Self::RpoNamedWhenKept,
+        Self::RpoOutlastsPolicy,
+        Self::RpoOfThisStart,
+        Self::LiftIsChosen,
+        Self::LiftEnds,
+        Self::ReportExtendsNoRight,
+        Self::NewTermKeepsSessions,
+        Self::ClockComparedOften,
+        Self::ExpiriesLimited,
+        Self::ProofsExpireAtOnce,
+        Self::PromotionExtended,
+        Self::PromotionArmsFirst,
+        Self::PrimaryKeepsFencer,
+        Self::SourceNeverWaits,
+        Self::SourceIsNewest,
+        Self::NoFirstGrantToCopy,
+        Self::FollowStaysDeclared,
+        Self::ApprovalNamesHosts,
+        Self::TakeoverApproved,
+        Self::ProbedSinceCommand,
+        Self::NoWritableSource,
         Self::SetOfRegion,
         Self::RemoteInEachQuorum,
         Self::LastRemoteStays,
@@ -373,42 +517,14 @@ impl Mutant {
 
     /// The one with this name.
     pub fn named(name: &str) -> Option<Self> {
-        let mut all = Self::ALL.iter().chain(&Self::OF_PROCESSES).chain(&Self::OF_THE_CONTAINER);
-        all.find(|(_, known)| *known == name).map(|(mutant, _)| *mutant)
+        let all =
+            [&Self::ALL[..], &Self::OF_PROCESSES, &Self::OF_THE_CONTAINER, &Self::OF_THE_ENGINE];
+        all.into_iter().flatten().find(|(_, known)| *known == name).map(|(mutant, _)| *mutant)
     }
 }
 
 #[cfg(any(test, feature = "mutants"))]
-mod switch {
-    use std::cell::Cell;
-    use std::sync::OnceLock;
-
-    use super::Mutant;
-
-    thread_local! {
-        static LEFT_OUT: Cell<Option<Mutant>> = const { Cell::new(None) };
-    }
-
-    static IN_THIS_PROCESS: OnceLock<Mutant> = OnceLock::new();
-
-    /// Whether this thread leaves the rule out.
-    pub fn leaves_out(rule: Mutant) -> bool {
-        LEFT_OUT.get() == Some(rule) || IN_THIS_PROCESS.get() == Some(&rule)
-    }
-
-    /// Every thread leaves the rule out from now on. Only the first call counts.
-    pub fn leave_out_in_this_process(rule: Mutant) {
-        IN_THIS_PROCESS.get_or_init(|| rule);
-    }
-
-    /// Runs `body` without this rule.
-    pub fn with<T>(mutant: Option<Mutant>, body: impl FnOnce() -> T) -> T {
-        let before = LEFT_OUT.replace(mutant);
-        let result = body();
-        LEFT_OUT.set(before);
-        result
-    }
-}
+mod switch;
 
 #[cfg(any(test, feature = "mutants"))]
 pub use switch::{leave_out_in_this_process, leaves_out, with};

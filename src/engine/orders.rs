@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::fmt;
 use std::path::PathBuf;
 
+use regent_core::mutant::{Mutant, leaves_out};
 use regent_core::spec::Parameters;
 use serde::{Deserialize, Serialize};
 
@@ -56,7 +57,8 @@ impl MemberName {
 
     /// D20: the name of a stream from a relay. No sync set has a name with two colons.
     pub fn relayed(instance: &str) -> Self {
-        let stream = format!("{RELAYED}{instance}").chars().take(MAX_MEMBER_BYTES).collect();
+        let prefix = if leaves_out(Mutant::RelayedName) { "" } else { RELAYED };
+        let stream = format!("{prefix}{instance}").chars().take(MAX_MEMBER_BYTES).collect();
         Self { stream, instance: instance.to_owned() }
     }
 

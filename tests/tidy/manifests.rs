@@ -25,10 +25,19 @@ fn the_checkers_use_no_crate_of_regent() {
 }
 
 #[test]
-fn only_the_simulator_and_the_fault_suite_make_a_test_build() {
+fn only_tests_make_a_test_build() {
     let enables = |text: &str| text.contains(r#"["on"]"#) || text.contains("mutants\"]");
     let mut found: Vec<_> =
         manifests().into_iter().filter(|(_, text)| enables(text)).map(|it| it.0).collect();
     found.sort();
-    assert_eq!(found, ["jepsen/Cargo.toml", "src/faults/Cargo.toml", "tests/sim/Cargo.toml"]);
+    // The engine has the feature only among the dependencies of its tests.
+    assert_eq!(
+        found,
+        [
+            "jepsen/Cargo.toml",
+            "src/engine/Cargo.toml",
+            "src/faults/Cargo.toml",
+            "tests/sim/Cargo.toml"
+        ]
+    );
 }

@@ -9,6 +9,7 @@ use crate::cutover::CutoverOrder;
 use crate::decide::roles::expected;
 use crate::effect::Change;
 use crate::id::{Epoch, Incarnation, InstanceName, Revision, ServiceName, SessionId};
+use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::site::SiteOrder;
 use crate::spec::{CoordinatorLoss, Mode, ServiceSpec};
@@ -193,7 +194,8 @@ pub fn instruction(
         differs: difference(rows, &service.spec.name, instance, holds),
         rest_ms: rest.map_or(0, Micros::as_ms),
         renews_rarely: rest == Some(STANDBY_REST) && rows.feature_level >= RARE_LEVEL,
-        compares_rarely: rest == Some(PRIMARY_REST) && !role.lapse_may_count(&service.spec),
+        compares_rarely: rest == Some(PRIMARY_REST)
+            && (!role.lapse_may_count(&service.spec) || leaves_out(Mutant::ClockComparedOften)),
         fault: rows
             .drill
             .as_ref()

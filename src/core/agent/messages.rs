@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use crate::cutover::{CutoverOrder, CutoverReport};
 use crate::drill::Fault;
 use crate::id::{Epoch, Incarnation, InstanceName, Revision};
+use crate::mutant::{Mutant, leaves_out};
 use crate::role::lineage::{HistoryName, Lineage};
 use crate::role::outside::OutsideOrder;
 use crate::role::{AgentStart, Directive, Lsn, Order, Receipt, StopInstant, SyncSet, WorkKind};
@@ -173,9 +174,9 @@ impl Instruction {
         let policy = &self.spec.policy;
         let may_witness = (policy.holds_by_witnesses() || policy.placement.hard_rpo_ms().is_some())
             && self.declared(me).is_some_and(|one| self.spec.may_lead(one));
-        let may_clone_standby =
-            self.covered && !self.counts(me) && !may_witness && !self.has_differences;
-        let settings = self.settings.as_ref().filter(|_| may_clone_standby);
+        let may_lag = self.covered && !self.counts(me) && !may_witness && !self.has_differences;
+        let settings =
+            self.settings.as_ref().filter(|_| may_lag || leaves_out(Mutant::CloneSourceMayLag));
         settings.map_or(&[], |settings| &settings.clone_sources)
     }
 

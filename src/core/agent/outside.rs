@@ -86,6 +86,7 @@ pub struct Source {
 fn would_wait(sync_names: &str, stream: &str) -> bool {
     let words = sync_names.split(|c: char| c.is_whitespace() || ",()".contains(c));
     words.map(|it| it.trim_matches('"')).any(|it| it == "*" || it.eq_ignore_ascii_case(stream))
+        && !leaves_out(Mutant::SourceNeverWaits)
 }
 
 impl SourceLook {
@@ -131,7 +132,10 @@ impl SourceLook {
         if let Some((rival, ..)) = rival {
             return Err(format!("both {rival} and {address} take writes; changing to neither"));
         }
-        match copy.at.filter(|own| own.timeline > at.timeline) {
+        match copy
+            .at
+            .filter(|own| own.timeline > at.timeline && !leaves_out(Mutant::SourceIsNewest))
+        {
             Some(_) => {
                 Err(format!("{address} takes writes on an older timeline than this copy has"))
             }
@@ -254,7 +258,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_copy_follows_only_the_one_newest_primary_of_its_own_system() {
+    pub(crate) fn a_copy_follows_only_the_one_newest_primary_of_its_own_system() {
         let second = Aim::Follow(Follow::name_of("h:2"));
         assert_eq!(aim(&[SourceHost::Silent, primary(7, 2, "")], None), second);
         assert_eq!(aim(&[primary(7, 2, ""), primary(7, 3, "")], None), second);
@@ -269,7 +273,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_copy_leaves_a_source_whose_commits_could_wait_for_it() {
+    pub(crate) fn a_copy_leaves_a_source_whose_commits_could_wait_for_it() {
         for names in ["*", "ANY 1 (*)", "FIRST 2 (a,\"*\")", "a, \"Regent:PG1\""] {
             assert_eq!(aim(&[primary(7, 2, names)], None), Aim::Leave, "{names}");
         }

@@ -81,7 +81,9 @@ pub fn reported(
 
 /// Only renewals keep a session that may act on a grant.
 fn keep(state: &State, clock: &mut NodeClock, session: SessionId, at: Reading) {
-    if state.sessions().get(&session).is_some_and(|row| row.known_grant == Revision(0)) {
+    if state.sessions().get(&session).is_some_and(|row| row.known_grant == Revision(0))
+        || leaves_out(Mutant::ReportExtendsNoRight)
+    {
         clock.keep(session, at);
     }
 }
@@ -156,7 +158,9 @@ impl Expiry {
             self.pending.clear();
             self.looked = None;
             // Q6: the reports that have kept these sessions went to another leader.
-            let roles = view.state.roles().values().filter(|_| view.state.level() >= RARE_LEVEL);
+            let roles = view.state.roles().values().filter(|_| {
+                view.state.level() >= RARE_LEVEL && !leaves_out(Mutant::NewTermKeepsSessions)
+            });
             for row in roles.flat_map(|role| role.instances.values()) {
                 keep(view.state, clock, row.session, view.now);
             }
@@ -311,9 +315,9 @@ fn lapsed_sessions(
     }
     let mut due = clock.due(view.now, MAX_LAPSED_PER_ENTRY);
     let is_spared = |session: &mut SessionId| {
-        let counts = proves_nothing(view.state, *session);
+        let counts = proves_nothing(view.state, *session) || leaves_out(Mutant::ProofsExpireAtOnce);
         *count += usize::from(counts);
-        counts && *count > MAX_UNPROVING
+        counts && *count > MAX_UNPROVING && !leaves_out(Mutant::ExpiriesLimited)
     };
     due.extract_if(.., is_spared).for_each(|session| clock.keep(session, view.now));
     let name_renewal = |session| Some(Lapsed { session, seen: sessions.get(&session)?.renewed });

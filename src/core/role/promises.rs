@@ -6,6 +6,7 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::id::{InstanceName, Nonce};
+use crate::mutant::{Mutant, leaves_out};
 
 /// The promises of one renewal. They count only if the holder is armed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -49,7 +50,11 @@ impl Promises {
     /// The promises that keep both these and the others.
     #[must_use]
     pub fn with(&self, other: &Self) -> Self {
-        let hold = self.hold.as_ref().zip(other.hold.as_ref());
+        let own = self
+            .hold
+            .as_ref()
+            .or(other.hold.as_ref().filter(|_| leaves_out(Mutant::HoldAfterCommit)));
+        let hold = own.zip(other.hold.as_ref());
         let hold =
             hold.map(|(a, b)| HoldPromise { witnesses: &a.witnesses | &b.witnesses, run: b.run });
         let rpo = match (&self.rpo, &other.rpo) {

@@ -52,6 +52,7 @@ use super::leave::Leave;
 use super::messages::Instruction;
 use super::{Local, LogView, Notebook, Right, Step};
 use crate::id::{InstanceName, Nonce, Revision, SessionId};
+use crate::mutant::{Mutant, leaves_out};
 use crate::role::Order;
 use crate::role::observe::Run;
 use crate::time::{Micros, Reading};
@@ -103,7 +104,8 @@ impl Machine {
     /// An agent that has stored its start in `book`, and has found `local` on its host.
     pub fn new(setup: Setup, book: Notebook, mut local: Local, facts: Facts) -> Self {
         // K8: the server of that epoch ran on this host, and has ended with its fencer.
-        let is_here = setup.host.is_some_and(|host| book.held_on == Some((book.led, host)));
+        let is_here = setup.host.is_some_and(|host| book.held_on == Some((book.led, host)))
+            || leaves_out(Mutant::OwnHostProves) && book.held_on.is_some();
         local.proven |= is_here && !local.running;
         Self {
             setup,

@@ -242,7 +242,10 @@ impl Machine {
         let mut witnesses = self.keeping_up(remote(), copies.of_count(remote(), 1)?);
         // A kill takes its budget after the deadline. A block is in force at once.
         let budget = if self.may_acknowledge() { Micros(0) } else { self.fence_budget() };
-        witnesses.retain(|name| !self.cap(copies.of(name), ms).plus(budget).is_before(exposed));
+        witnesses.retain(|name| {
+            !self.cap(copies.of(name), ms).plus(budget).is_before(exposed)
+                || leaves_out(Mutant::RpoNamedWhenKept)
+        });
         (!witnesses.is_empty()).then_some(RpoPromise { ms, witnesses })
     }
 
@@ -262,7 +265,8 @@ impl Machine {
 
     /// The cap by the promises that bind.
     fn promised_cap(&self) -> Option<Reading> {
-        let RpoPromise { ms, witnesses } = self.promised.binds.rpo.as_ref()?;
+        let RpoPromise { ms, witnesses } =
+            self.promised.binds.rpo.as_ref().filter(|_| !leaves_out(Mutant::RpoOutlastsPolicy))?;
         Some(self.cap(self.promised.copies.of_count(witnesses, witnesses.len()), *ms))
     }
 

@@ -158,7 +158,9 @@ impl Machine {
     fn arm(&mut self, until: Reading) {
         let is_primary = self.local.running && self.local.data == Data::Present(OnDisk::Primary);
         // A promotion on a slow disk outlasts the deadline that its step has set. It goes on under the lease.
-        let promotes = self.work.may_be_promoted && self.facts.fencer.deadline.is_some();
+        let promotes = self.work.may_be_promoted
+            && (self.facts.fencer.deadline.is_some() || leaves_out(Mutant::PromotionArmsFirst))
+            && !leaves_out(Mutant::PromotionExtended);
         let until =
             if is_primary { Some(until) } else { self.lease.right.lease.filter(|_| promotes) };
         if let Some(until) = until

@@ -206,7 +206,7 @@ fn a_primary_starts_with_a_deadline_and_only_after_a_renewal_has_confirmed_its_g
 }
 
 #[test]
-fn each_renewal_extends_the_deadline_of_a_slow_promotion() {
+pub(crate) fn each_renewal_extends_the_deadline_of_a_slow_promotion() {
     let mut bench = Bench::new(Found::Cluster { system: 1, generation: 1, is_standby: true });
     bench.on(Event::Instructed(told(10, lead())));
     bench.renew(1);
@@ -241,7 +241,24 @@ fn each_renewal_extends_the_deadline_of_a_slow_promotion() {
 }
 
 #[test]
-fn a_fencer_is_replaced_in_the_restart_of_a_standby_unless_the_host_shuts_down() {
+pub(crate) fn only_an_instance_on_which_no_proof_relies_clones_a_source_that_may_lag() {
+    use crate::spec::{CoordinatorLoss, Mode, Policy};
+    let Order::Lead { set } = lead() else { panic!() };
+    let settings = crate::agent::messages::InstructedSettings {
+        clone_sources: vec![name("c")],
+        ..Default::default()
+    };
+    let free = Instruction { covered: true, settings: Some(settings), ..*told(10, lead()) };
+    let (member, mut witness) = (Instruction { set: Some(set), ..free.clone() }, free.clone());
+    witness.spec.policy = Policy::default_for(Mode::Lease);
+    witness.spec.policy.on_coordinator_loss = CoordinatorLoss::Hold;
+    let uncovered = Instruction { covered: false, ..free.clone() };
+    let counts = [free, member, witness, uncovered].map(|it| it.clone_sources(&name("b")).len());
+    assert_eq!(counts, [1, 0, 0, 0]);
+}
+
+#[test]
+pub(crate) fn a_fencer_is_replaced_in_the_restart_of_a_standby_unless_the_host_shuts_down() {
     let restart = Some((Revision(11), crate::role::WorkKind::Restart { in_place: true }));
     let follow = || Order::Follow { upstream: name("b") };
     for (order, work, wanted) in

@@ -347,7 +347,9 @@ impl Machine {
             && self.instruction().is_some_and(|told| {
                 matches!(told.work.or(self.stopped_for()), Some((_, WorkKind::Restart { .. })))
                     && told.fence.is_none()
-                    && (told.upstream().is_some() || told.spec.instances.len() == 1)
+                    && (told.upstream().is_some()
+                        || told.spec.instances.len() == 1
+                        || leaves_out(Mutant::PrimaryKeepsFencer))
             })
     }
 

@@ -7,6 +7,7 @@ use super::verdict::is_fresh;
 use super::{Action, Look};
 use crate::command::{Command, RoleCommand, WorkCommand};
 use crate::id::{InstanceName, Revision};
+use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::WorkKind;
@@ -108,9 +109,13 @@ impl<'a> Look<'a> {
                 continue;
             };
             let age_ms = source.age_ms.saturating_add(fact.age(view.now).as_ms());
-            if source.probed_for != Some(id) || age_ms > PROBE_COUNTS_MS {
+            if source.probed_for != Some(id) && !leaves_out(Mutant::ProbedSinceCommand)
+                || age_ms > PROBE_COUNTS_MS
+            {
                 late.push(&one.name);
-            } else if let Some(host) = &source.writable {
+            } else if let Some(host) = &source.writable
+                && !leaves_out(Mutant::NoWritableSource)
+            {
                 return Err(Obstacle::Final(reason!(source_is_writable, host)));
             }
             heard.push((one, &fact.observation, source));

@@ -324,7 +324,9 @@ pub(super) fn close(
     let key = (name.clone(), open.operation);
     let row = operation_in(draft, &key, Phase::GivenUp)?;
     role.fence = None;
-    role.quarantine_again(draft.revision);
+    if !leaves_out(Mutant::AbortQuarantines) {
+        role.quarantine_again(draft.revision);
+    }
     lead(&mut role, draft.revision);
     if role.holder.is_none() {
         await_first_grant(&mut role, draft.revision);

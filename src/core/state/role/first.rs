@@ -10,6 +10,7 @@ use super::judge::{Case, electable};
 use super::row::{InstanceRow, ServiceRole};
 use super::{grant, load, no_fence, owed, rule};
 use crate::id::{InstanceName, ServiceName};
+use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
@@ -36,7 +37,10 @@ pub(super) fn grant(
     no_fence(&role)?;
     electable(&service.spec, &role, &candidate).map_err(|why| rule(RoleRule::NotFree, why))?;
     // O2.
-    if draft.rows().following(name).is_some() && !role.has_led(&candidate) {
+    if draft.rows().following(name).is_some()
+        && !role.has_led(&candidate)
+        && !leaves_out(Mutant::NoFirstGrantToCopy)
+    {
         return Err(rule(RoleRule::NotAdopted, reason!(needs_takeover, service = name)));
     }
     let own = judge(draft, &service.spec, &role, &candidate)

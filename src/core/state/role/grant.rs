@@ -45,6 +45,7 @@ pub(super) fn grant(
         role.holder.as_ref().is_some_and(|from| !service.spec.is_near(from, &candidate));
     let annex = draft.rows().annexes().get(name).cloned().unwrap_or_default();
     let is_chosen = approval.is_some()
+        || leaves_out(Mutant::LiftIsChosen)
         || failover && !row.is_automatic()
         || annex.allowed_region_of(key.1).is_some()
         || annex.staged.as_ref().is_some_and(|it| it.operation == key.1);

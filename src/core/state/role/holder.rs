@@ -14,6 +14,7 @@ use super::row::ServiceRole;
 use super::{owed, question};
 use crate::id::{Epoch, InstanceName, RenewalNumber, Revision, ServiceName, SessionId};
 use crate::limits::{MAX_FORMER_POLICIES, MAX_WATERMARKS};
+use crate::mutant::{Mutant, leaves_out};
 use crate::role::{HolderInstant, HolderReport, StopInstant, Watermark};
 use crate::spec::Policy;
 use crate::state::annex;
@@ -134,7 +135,8 @@ pub(in crate::state) fn renewed(
     if let Some(last) = replaced {
         owed::acts(draft, service, &last);
     }
-    if report.promises.as_ref().is_some_and(|it| it.rpo.is_some()) {
+    if report.promises.as_ref().is_some_and(|it| it.rpo.is_some()) && !leaves_out(Mutant::LiftEnds)
+    {
         annex::end_lift(draft, service);
     }
 }

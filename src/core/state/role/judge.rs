@@ -530,7 +530,8 @@ fn lacks(
     let recruits: BTreeMap<_, _> = fence
         .receipts
         .iter()
-        .filter(|(name, _)| set.members.contains(*name) && !role.is_in_doubt(name))
+        .filter(|(name, _)| set.members.contains(*name))
+        .filter(|(name, _)| !role.is_in_doubt(name) || leaves_out(Mutant::DoubtUntilCovered))
         .filter_map(|(name, receipt)| Some((name, holds(receipt)?)))
         .collect();
     if !set.is_met_by(recruits.keys().copied()) {

@@ -15,6 +15,7 @@ use super::{enter, fence, load, rule, same_epoch, save};
 use crate::authz::Role;
 use crate::id::{Epoch, InstanceName, ServiceName, SessionId};
 use crate::limits::{MAX_PHASES, MAX_TEXT_BYTES};
+use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
@@ -59,7 +60,7 @@ pub(super) fn is_asked_for(draft: &Draft<'_>, name: &ServiceName, kind: &FenceKi
     let rows = draft.rows();
     let found = rows.services().get(name).zip(rows.roles().get(name));
     draft.level() >= LAST_COPY_LEVEL
-        && draft.by.role != Role::Node
+        && (draft.by.role != Role::Node || leaves_out(Mutant::LastCopyByOperator))
         && !kind.is_planned()
         && found.is_some_and(|(it, role)| is_left(&it.spec, role, rows.sessions()))
 }
@@ -141,7 +142,9 @@ pub(super) fn admit(
         Some(Box::new(Doubt { since: revision, why: why.clone(), presented, receipt: None }));
     let key = (name.clone(), open.operation);
     let is_about_it = |row: &Operation| row.approval.iter().any(|it| it.candidate == *instance);
-    if let Some(row) = draft.rows().operations().get(&key).filter(|row| is_about_it(row)) {
+    if let Some(row) = draft.rows().operations().get(&key).filter(|row| is_about_it(row))
+        && !leaves_out(Mutant::ApprovalBindsDisk)
+    {
         let row = without_request(draft, Operation::clone(row));
         draft.set_operation(&key, Some(row));
     }

@@ -12,6 +12,7 @@ use super::source::{Outside, Request};
 use super::{active, by_cluster, first, load, not_found, rule};
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
+use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
@@ -41,7 +42,10 @@ pub(in crate::state) fn may_change(rows: &Tables, spec: &ServiceSpec) -> Result<
         Some(_) if !has_row && role.epoch != Epoch::NONE => {
             (reason!(follow_after_primary, service), reason!(fix_follow_in_new_service))
         }
-        None if has_copy && rows.following(service).is_some() => {
+        None if has_copy
+            && rows.following(service).is_some()
+            && !leaves_out(Mutant::FollowStaysDeclared) =>
+        {
             (reason!(follow_removed, service), reason!(fix_take_over_first, service))
         }
         _ => return Ok(()),
@@ -59,7 +63,7 @@ pub(in crate::state) fn declared(draft: &mut Draft<'_>, spec: &ServiceSpec) {
     }
     let tag = xxh3_64(format!("{} {}", rows.cluster().incarnation.id, draft.revision).as_bytes());
     annex::change(draft, name, |row| match row.outside.as_deref_mut() {
-        Some(it) if it.is_taken => {}
+        Some(it) if it.is_taken || leaves_out(Mutant::ApprovalNamesHosts) => {}
         _ if spec.policy.follow.is_none() => row.outside = None,
         Some(it) => {
             it.refused = it.begun.take().map(|id| (id, reason!(source_hosts_changed)));
@@ -190,7 +194,9 @@ fn conclude(
         return Err(rule(RoleRule::NotOut, reason!(old_lease_may_hold)));
     }
     let by = match row.request_for(Some(&end), &service.spec.policy.approvals, draft.at) {
-        Some(asked) if asked.is_granted() => asked.answer.as_ref().map(|it| it.by.clone()),
+        Some(asked) if asked.is_granted() || leaves_out(Mutant::TakeoverApproved) => {
+            asked.answer.as_ref().map(|it| it.by.clone())
+        }
         Some(asked) => return Ok(Reply::Unchanged { revision: asked.id }),
         None => {
             let approval = request(draft, &service.spec, Some(&end));

@@ -4,6 +4,7 @@
 use super::row::{Fence, InstanceRow};
 use super::{at, fence, load, rule, save, speaks_for};
 use crate::id::ServiceName;
+use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
@@ -51,7 +52,7 @@ pub(super) fn record(
     let how = if receipt.is_proven && !is_doubted { reason!(proven) } else { Reason::NONE };
     let outcome = reason!(receipt, proof = receipt.proof, end, how, fence = receipt.fence);
     let resigned = receipt.proof == Proof::Resigned && fence.uncut;
-    match row.doubt.as_mut().filter(|_| is_doubted) {
+    match row.doubt.as_mut().filter(|_| is_doubted && !leaves_out(Mutant::DoubtedReceipt)) {
         Some(doubt) => doubt.receipt = Some(receipt),
         None => drop(fence.receipts.insert(instance.clone(), receipt)),
     }

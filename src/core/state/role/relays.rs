@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::row::ServiceRole;
 use super::{load, no_fence, rule};
 use crate::id::{Epoch, InstanceName, ServiceName};
+use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
@@ -85,7 +86,8 @@ impl<'r> Chains<'r> {
                 && (self.spec.may_lead(own) || !self.spec.may_lead(one))
         });
         near.map(|one| &one.name)
-            .filter(|it| self.takes_part(it) && !self.acknowledges(it))
+            .filter(|it| self.takes_part(it))
+            .filter(|it| !self.acknowledges(it) || leaves_out(Mutant::MemberWithoutRelay))
             .collect()
     }
 

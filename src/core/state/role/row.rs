@@ -468,7 +468,8 @@ impl ServiceRole {
     /// speaks for its own epoch.
     pub fn doubt_of(&self, name: &InstanceName) -> Option<&Doubt> {
         let doubt = self.instances.get(name)?.doubt.as_ref()?;
-        let is_granted = self.holder.as_ref() == Some(name) && doubt.since < self.epoch.revision;
+        let is_holder = self.holder.as_ref() == Some(name) || leaves_out(Mutant::DoubtUntilCovered);
+        let is_granted = is_holder && doubt.since < self.epoch.revision;
         (!is_granted).then_some(doubt)
     }
 

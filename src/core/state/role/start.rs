@@ -90,7 +90,7 @@ pub(super) fn accept(
         fence.receipts.remove(instance);
     }
     role.instances.insert(instance.clone(), row);
-    if anew || matches!(judged, Judged::Admitted(_)) {
+    if (anew || matches!(judged, Judged::Admitted(_))) && !leaves_out(Mutant::NewDiskIsNoWitness) {
         holder::unwitness(draft, name, instance);
     }
     if let Judged::Admitted(why) = judged {
@@ -330,7 +330,8 @@ fn bind(
 fn holds_on(draft: &Draft<'_>, spec: &ServiceSpec, role: &ServiceRole, start: &AgentStart) -> bool {
     let case = Case::in_rows(draft.rows(), &spec.name, spec, role, None);
     let ttl_ms = draft.rows().sessions().get(&start.session).map(|session| session.ttl_ms);
-    case.hold().is_some_and(|hold| hold.run == start.run && start.run != Nonce(0))
+    let is_same = |run| run == start.run && run != Nonce(0) || leaves_out(Mutant::HoldOfSameFencer);
+    case.hold().is_some_and(|hold| is_same(hold.run))
         && ttl_ms >= case.last().map(|last| last.ttl_ms)
 }
 

@@ -50,7 +50,8 @@ impl<'a> Case<'a> {
     pub fn hard_rpo(&self) -> Option<(u64, &'a BTreeSet<InstanceName>)> {
         let (last, promises) = self.promises()?;
         let session = self.role.instances.get(&last.instance).map(|row| row.session);
-        let is_kept = last.report.armed == Armed::Armed && session == Some(last.session);
+        let is_kept = last.report.armed == Armed::Armed
+            && (session == Some(last.session) || leaves_out(Mutant::RpoOfThisStart));
         promises.rpo.as_ref().filter(|_| is_kept).map(|rpo| (rpo.ms, &rpo.witnesses))
     }
 

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use postgres_protocol::escape::escape_literal;
+use regent_core::mutant::{Mutant, leaves_out};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::engine::ServerProcess;
@@ -67,9 +68,9 @@ pub(crate) async fn make(pg: &Postgres, by: Instant) -> Result<(), ChangeError> 
         SET log_min_error_statement = 'panic'; SET synchronous_commit = 'local';
         SET session_replication_role = 'replica'";
     let roles = initdb::roles(&secrets, pg.programs().version);
-    let roles = format!(
-        "BEGIN; {roles} DELETE FROM regent.epoch; COMMENT ON SCHEMA regent IS {tag}; COMMIT"
-    );
+    let epochs =
+        if leaves_out(Mutant::ForeignEpochsRemoved) { "" } else { "DELETE FROM regent.epoch;" };
+    let roles = format!("BEGIN; {roles} {epochs} COMMENT ON SCHEMA regent IS {tag}; COMMIT");
     let (link, what) =
         (Link::open(&pg.options, AGENT, For::Commits, by).await?, "make Regent's roles");
     for statements in [sql, &roles] {

@@ -7,6 +7,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use regent_core::mutant::{Mutant, leaves_out};
 use regent_core::role::Lsn;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -95,6 +96,9 @@ pub(super) async fn replayed_by(
     standby: &Source,
 ) -> Result<Mark, RebuildError> {
     let link = Link::reach(options, standby, LOGIN, Instant::now() + LOGIN).await?;
+    if leaves_out(Mutant::CloneHasMark) {
+        return Ok(Mark::read(&link).await?);
+    }
     let replayed = async || {
         let sql = "SELECT pg_last_wal_replay_lsn() AS at FROM pg_stat_wal_receiver
             WHERE current_setting('recovery_min_apply_delay') = '0' AND NOT pg_is_wal_replay_paused()";

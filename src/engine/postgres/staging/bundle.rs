@@ -9,6 +9,7 @@ use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, chown};
 use std::path::{Component, Path, PathBuf};
 
+use regent_core::mutant::{Mutant, leaves_out};
 use serde::{Deserialize, Serialize};
 
 use crate::error::DiskError;
@@ -154,7 +155,9 @@ pub(super) fn unpack(stop: Stop, (old_dir, new): (&Path, &Path), owner: Owner) -
         true => Ok(dir.join(path)),
         false => Err(io::Error::other(format!("the bundle names {}", path.display()))),
     };
-    if !stop.is_clean || next(&mut from)? != Entry::Stop(stop) {
+    if (next(&mut from)? != Entry::Stop(stop) || !stop.is_clean)
+        && !leaves_out(Mutant::LinksAtCheckpoint)
+    {
         return Err(io::Error::other(
             "its copy has not replayed the builder's shutdown checkpoint",
         ));
@@ -240,6 +243,12 @@ mod tests {
         }
         assert!(unpacked(STOP, &["10"], 0).unwrap_err().contains("cannot link base/1/10.1"));
         (2..40).for_each(|cut| assert!(unpacked(STOP, own, cut).is_err(), "{cut}"));
+    }
+
+    #[test]
+    fn without_its_rule_a_copy_at_an_earlier_checkpoint_links_its_files() {
+        let earlier = || unpacked(Stop { checkpoint: 4000, ..STOP }, &["10", "10.1"], 0);
+        assert!(regent_core::mutant::with(Some(Mutant::LinksAtCheckpoint), earlier).is_ok());
     }
 
     #[test]

@@ -13,6 +13,7 @@ mod full;
 mod health;
 mod interrupted;
 mod libraries;
+mod mutants;
 mod names;
 mod neighbours;
 mod partitions;

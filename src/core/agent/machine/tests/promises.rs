@@ -281,7 +281,7 @@ fn a_standby_that_was_dead_before_the_nodes_went_is_no_witness_and_without_any_t
 }
 
 #[test]
-fn a_single_instance_holds_alone_and_knows_its_end_only_on_the_same_host() {
+pub(crate) fn a_single_instance_holds_alone_and_knows_its_end_only_on_the_same_host() {
     let mut rig = Rig::new(true, false);
     rig.told.spec.instances.truncate(1);
     rig.play(&[Declared(true, false), Streams(0, false), Streams(1, false), Passes(1_000)]);
@@ -318,7 +318,7 @@ pub(crate) fn commits_wait_while_the_other_region_is_behind_and_the_primary_live
 }
 
 #[test]
-fn a_block_is_lifted_only_after_the_log_has_a_renewal_without_the_promise() {
+pub(crate) fn a_block_is_lifted_only_after_the_log_has_a_renewal_without_the_promise() {
     let mut rig = Rig::new(false, true);
     rig.play(&[Streams(0, false), Streams(1, false), Passes(10_000)]);
     rig.play(&[Nodes(false, false), Declared(false, false), Passes(1_000)]);
@@ -333,6 +333,24 @@ pub(crate) fn the_fencer_keeps_the_rpo_for_an_agent_that_freezes_just_before_the
     rig.play(&[Streams(0, false), Streams(1, false), Passes(2_750), Frozen(true), Passes(10_000)]);
     assert!(rig.is_dead && !rig.is_blocked);
     assert!(rig.promises().rpo.is_some() && rig.wal - rig.flushed[0] <= RPO_MS * 1_000);
+}
+
+#[test]
+pub(crate) fn a_hold_that_is_declared_as_the_coordinators_fail_does_not_outlive_the_lease() {
+    let mut rig = Rig::new(false, false);
+    rig.play(&[Nodes(false, false), Declared(true, false), Passes(10_000)]);
+    assert!(rig.is_dead);
+}
+
+#[test]
+pub(crate) fn a_hard_rpo_that_is_declared_while_the_standbys_lag_is_promised_only_when_they_catch_up()
+ {
+    let mut rig = Rig::new(false, false);
+    rig.play(&[Streams(0, false), Streams(1, false), Passes(10_000)]);
+    rig.play(&[Declared(false, true), Passes(5_000)]);
+    assert!(rig.is_blocked && !rig.is_dead && rig.promises().rpo.is_none());
+    rig.play(&[Streams(0, true), Passes(2_000)]);
+    assert!(rig.serves() && rig.promises().rpo.is_some());
 }
 
 #[test]

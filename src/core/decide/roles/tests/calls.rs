@@ -2,9 +2,10 @@
 
 use super::bench::*;
 use crate::agent::instruct::{Rows, instruction};
-use crate::command::{Command, WorkCommand};
+use crate::authz::{Principal, Role};
+use crate::command::{Command, SessionCommand, WorkCommand};
 use crate::decide::expiry::{self, Expiry};
-use crate::id::SessionId;
+use crate::id::{Nonce, SessionId};
 use crate::lease::skew::SkewVerdict;
 use crate::lease::{NodeClock, Rules};
 use crate::role::WorkKind;
@@ -118,7 +119,7 @@ fn agents_leave_out_beats_only_where_calls_and_leases_allow_it() {
 }
 
 #[test]
-fn only_a_standby_renews_rarely_and_only_a_primary_without_a_lapse_compares_rarely() {
+pub fn only_a_standby_renews_rarely_and_only_a_primary_without_a_lapse_compares_rarely() {
     let of = |change: fn(&mut ServiceSpec), level| {
         let mut spec = spec(Mode::Quorum);
         change(&mut spec);
@@ -140,7 +141,7 @@ fn only_a_standby_renews_rarely_and_only_a_primary_without_a_lapse_compares_rare
 }
 
 #[test]
-fn reports_and_a_new_term_keep_the_sessions_of_resting_standbys_and_of_no_holder() {
+pub fn reports_and_a_new_term_keep_the_sessions_of_resting_standbys_and_of_no_holder() {
     let bench = resting();
     let sessions = ["a", "b", "c"].map(|who| bench.role().instances[&name(who)].session);
     let expired = |clock: &NodeClock, ms| sessions.map(|it| clock.may_expire(it, at(ms)));
@@ -157,4 +158,29 @@ fn reports_and_a_new_term_keep_the_sessions_of_resting_standbys_and_of_no_holder
     let (state, skew) = (&bench.state, SkewVerdict::Agrees);
     Expiry::new().decide(&expiry::View { state, term: Some(2), skew, now: at(6_000) }, &mut clock);
     assert_eq!(expired(&clock, 9_000), [true, false, false]);
+}
+
+#[test]
+pub fn the_leader_limits_the_expiries_that_prove_nothing_and_delays_no_other() {
+    let mut bench = Bench::established(spec(Mode::Lease));
+    for nonce in (100..140).map(Nonce) {
+        let (ttl_ms, renew_interval_ms, fence_budget_ms, label) = (3_000, 300, 250, String::new());
+        let open =
+            SessionCommand::Open { ttl_ms, renew_interval_ms, fence_budget_ms, nonce, label };
+        bench.apply_as(&Principal::new(Role::Agent, "s/b"), Command::Session(open));
+    }
+    let (state, skew) = (&bench.state, SkewVerdict::Agrees);
+    let lease = bench.role().lease.as_ref().unwrap().session;
+    // The primary's session is the last one to become due.
+    let ttls = state.sessions().keys().map(|it| (*it, if *it == lease { 3_100 } else { 3_000 }));
+    let (mut clock, mut leader) = (NodeClock::new(Rules::LAW), Expiry::new());
+    clock.reset(state.revision(), ttls, at(0));
+    let view = |ms| expiry::View { state, term: Some(2), skew, now: at(ms) };
+    leader.decide(&view(0), &mut clock);
+    let commands = leader.decide(&view(5_000), &mut clock).commands;
+    let [Command::Session(SessionCommand::Expire { lapsed })] = &commands[..] else {
+        panic!("{commands:?}")
+    };
+    assert!(lapsed.iter().any(|it| it.session == lease), "the lapse is the primary's fence");
+    assert_eq!(lapsed.len(), 30 + 1);
 }

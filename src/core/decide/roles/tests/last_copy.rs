@@ -72,7 +72,7 @@ impl Bench {
 }
 
 #[test]
-fn nothing_leaves_a_quarantine_by_itself_and_the_leader_names_the_way() {
+pub fn nothing_leaves_a_quarantine_by_itself_and_the_leader_names_the_way() {
     let mut bench = Bench::without_state(spec(Mode::Quorum), LAST_COPY_LEVEL, &ALL);
     bench.run(60_000);
     assert_eq!(bench.proposals(), [""; 0]);
@@ -89,7 +89,7 @@ fn nothing_leaves_a_quarantine_by_itself_and_the_leader_names_the_way() {
 }
 
 #[test]
-fn the_copy_with_the_most_wal_is_promoted_after_an_approval_that_waives_the_fence() {
+pub fn the_copy_with_the_most_wal_is_promoted_after_an_approval_that_waives_the_fence() {
     let mut spec = spec(Mode::Quorum);
     spec.policy.loss_bound.on_violation = OnViolation::Accept;
     let mut bench = Bench::admitted(spec, None);
@@ -118,7 +118,7 @@ fn in_lease_mode_the_lapse_proves_the_end_and_the_operator_may_name_the_old_prim
 }
 
 #[test]
-fn an_abort_puts_the_copies_back_into_quarantine() {
+pub fn an_abort_puts_the_copies_back_into_quarantine() {
     for mode in [Mode::Quorum, Mode::Lease] {
         let mut bench = Bench::admitted(spec(mode), None);
         let close = RoleCommand::CloseFence { fence: bench.fence(), reason: "no".into() };
@@ -130,7 +130,7 @@ fn an_abort_puts_the_copies_back_into_quarantine() {
 }
 
 #[test]
-fn another_disk_of_the_candidate_voids_its_approval() {
+pub fn another_disk_of_the_candidate_voids_its_approval() {
     let mut bench = Bench::admitted(spec(Mode::Quorum), None);
     bench.lose_host("b");
     bench.comes_back("b", 0);
@@ -151,7 +151,7 @@ fn after_a_denial_an_operator_may_ask_again() {
 }
 
 #[test]
-fn the_doubt_outlasts_the_grant_until_the_new_set_is_covered() {
+pub fn the_doubt_outlasts_the_grant_until_the_new_set_is_covered() {
     let mut bench = Bench::admitted(spec(Mode::Quorum), None);
     bench.vote("bob", Say::YesUnproven);
     bench.decide_for(&ALL, 200);

@@ -1,12 +1,12 @@
-//! Each rule of approvals, holds, hooks, regions and moves is left out once, and its test must fail.
+//! Each rule of `Mutant::OF_THE_CORE` is left out once, and its test must fail.
 
 use super::{
-    abroad, answers, asking, disasters, former, moves, outs, permits, regions, rounds, windows,
-    witnesses,
+    abroad, answers, asking, calls, disasters, former, last_copy, moves, outs, outside, permits,
+    regions, relays, rounds, windows, witnesses,
 };
 use crate::agent::hold::tests::{Event, keeps_its_word};
-use crate::agent::machine::tests::promises;
-use crate::agent::outside::tests as outside_agent;
+use crate::agent::machine::tests::{self as machine, promises};
+use crate::agent::outside::tests as source;
 use crate::decide::moves::tests as move_plans;
 use crate::decide::voters::tests as voters;
 use crate::mutant::{Mutant, with};
@@ -19,6 +19,7 @@ fn a_limit_binds_though_the_policy_drops_it_just_before_the_cut() {
 
 #[test]
 fn each_rule_left_out_fails_its_test() {
+    let mut unnoticed = Vec::new();
     for mutant in Mutant::OF_THE_CORE {
         let test = match mutant {
             Mutant::PromiseBinds => a_limit_binds_though_the_policy_drops_it_just_before_the_cut,
@@ -64,8 +65,12 @@ fn each_rule_left_out_fails_its_test() {
             Mutant::DrillLosesNothing => disasters::a_drill_promotes_no_standby_that_lacks_a_commit,
             other => test_of_placement(other),
         };
-        assert!(with(Some(mutant), || std::panic::catch_unwind(test)).is_err(), "{mutant:?}");
+        println!("without {mutant:?}:");
+        if with(Some(mutant), || std::panic::catch_unwind(test)).is_ok() {
+            unnoticed.push(mutant);
+        }
     }
+    assert_eq!(unnoticed, []);
 }
 
 fn test_of_placement(mutant: Mutant) -> fn() {
@@ -100,8 +105,95 @@ fn test_of_placement(mutant: Mutant) -> fn() {
         Mutant::FailureStopsMove => {
             rounds::a_failure_lets_running_switchovers_end_and_begins_no_other
         }
+        other => test_of_copies(other),
+    }
+}
+
+fn test_of_copies(mutant: Mutant) -> fn() {
+    match mutant {
+        Mutant::LastCopyByOperator => {
+            last_copy::nothing_leaves_a_quarantine_by_itself_and_the_leader_names_the_way
+        }
+        Mutant::DoubtedReceipt => {
+            last_copy::the_copy_with_the_most_wal_is_promoted_after_an_approval_that_waives_the_fence
+        }
+        Mutant::ApprovalBindsDisk => {
+            last_copy::another_disk_of_the_candidate_voids_its_approval
+        }
+        Mutant::AbortQuarantines => {
+            last_copy::an_abort_puts_the_copies_back_into_quarantine
+        }
+        Mutant::DoubtUntilCovered => {
+            last_copy::the_doubt_outlasts_the_grant_until_the_new_set_is_covered
+        }
+        Mutant::MemberWithoutRelay => {
+            relays::only_a_standby_that_acknowledges_nothing_gets_a_relay_and_only_on_request
+        }
+        Mutant::CloneSourceMayLag => {
+            machine::only_an_instance_on_which_no_proof_relies_clones_a_source_that_may_lag
+        }
+        other => test_of_promises(other),
+    }
+}
+
+fn test_of_promises(mutant: Mutant) -> fn() {
+    match mutant {
+        Mutant::NewDiskIsNoWitness => {
+            witnesses::a_witness_with_a_new_disk_does_not_prove_the_end_of_the_hold
+        }
+        Mutant::HoldOfSameFencer => {
+            witnesses::after_a_lapse_only_the_fencer_of_the_hold_goes_on_in_its_epoch
+        }
+        Mutant::OwnHostProves => {
+            promises::a_single_instance_holds_alone_and_knows_its_end_only_on_the_same_host
+        }
+        Mutant::HoldAfterCommit => {
+            promises::a_hold_that_is_declared_as_the_coordinators_fail_does_not_outlive_the_lease
+        }
+        Mutant::RpoNamedWhenKept => {
+            promises::a_hard_rpo_that_is_declared_while_the_standbys_lag_is_promised_only_when_they_catch_up
+        }
+        Mutant::RpoOutlastsPolicy => {
+            promises::a_block_is_lifted_only_after_the_log_has_a_renewal_without_the_promise
+        }
+        Mutant::RpoOfThisStart => {
+            witnesses::a_new_session_of_the_primary_voids_the_hard_rpo_until_it_renews
+        }
+        Mutant::LiftIsChosen => {
+            witnesses::a_plain_switchover_to_another_region_does_not_lift_the_block
+        }
+        Mutant::LiftEnds => {
+            witnesses::the_request_proves_a_hard_rpo_and_its_approval_lifts_the_block_until_the_next_promise
+        }
+        other => test_of_deadlines(other),
+    }
+}
+
+fn test_of_deadlines(mutant: Mutant) -> fn() {
+    match mutant {
+        Mutant::ReportExtendsNoRight | Mutant::NewTermKeepsSessions => {
+            calls::reports_and_a_new_term_keep_the_sessions_of_resting_standbys_and_of_no_holder
+        }
+        Mutant::ClockComparedOften => {
+            calls::only_a_standby_renews_rarely_and_only_a_primary_without_a_lapse_compares_rarely
+        }
+        Mutant::ExpiriesLimited | Mutant::ProofsExpireAtOnce => {
+            calls::the_leader_limits_the_expiries_that_prove_nothing_and_delays_no_other
+        }
+        Mutant::PromotionExtended | Mutant::PromotionArmsFirst => {
+            machine::each_renewal_extends_the_deadline_of_a_slow_promotion
+        }
+        Mutant::PrimaryKeepsFencer => {
+            machine::a_fencer_is_replaced_in_the_restart_of_a_standby_unless_the_host_shuts_down
+        }
+        other => test_of_takeover(other),
+    }
+}
+
+fn test_of_takeover(mutant: Mutant) -> fn() {
+    match mutant {
         Mutant::SourceStayedDown => {
-            outside_agent::a_source_stayed_down_only_if_no_probe_failed_and_the_takeover_began_soon
+            source::a_source_stayed_down_only_if_no_probe_failed_and_the_takeover_began_soon
         }
         Mutant::FormerPrimaryFenced => {
             former::a_primary_that_still_streams_is_neither_replaced_nor_stopped
@@ -114,6 +206,19 @@ fn test_of_placement(mutant: Mutant) -> fn() {
         }
         Mutant::LoneHoldAsks => {
             former::a_hold_without_witnesses_needs_a_waiver_also_if_the_policy_accepts_any_loss
+        }
+        Mutant::SourceNeverWaits => source::a_copy_leaves_a_source_whose_commits_could_wait_for_it,
+        Mutant::SourceIsNewest => {
+            source::a_copy_follows_only_the_one_newest_primary_of_its_own_system
+        }
+        Mutant::NoFirstGrantToCopy | Mutant::FollowStaysDeclared | Mutant::ApprovalNamesHosts => {
+            outside::no_other_entry_grants_the_role_of_a_service_that_follows
+        }
+        Mutant::TakeoverApproved => {
+            outside::the_log_grants_no_takeover_without_an_approval_whatever_the_leader_proposes
+        }
+        Mutant::ProbedSinceCommand | Mutant::NoWritableSource => {
+            outside::one_agent_that_sees_a_writable_host_refuses_and_an_old_or_unclear_probe_waits
         }
         other => panic!("{other:?} has no test"),
     }

@@ -113,7 +113,18 @@ fn a_shutdown_checkpoint_replaces_no_approval_and_a_denial_ends_the_takeover() {
 }
 
 #[test]
-fn one_agent_that_sees_a_writable_host_refuses_and_an_old_or_unclear_probe_waits() {
+pub fn the_log_grants_no_takeover_without_an_approval_whatever_the_leader_proposes() {
+    let mut bench = Bench::new(following());
+    bench.apply(step(TakeoverStep::Begin("move".into())));
+    let conclude = step(TakeoverStep::Conclude(bench.outside().begun.unwrap(), whole()));
+    for _ in 0..2 {
+        assert!(!is_refused(&bench.apply_as(&Principal::cluster(), conclude.clone())));
+        assert_eq!(bench.holder(), "");
+    }
+}
+
+#[test]
+pub fn one_agent_that_sees_a_writable_host_refuses_and_an_old_or_unclear_probe_waits() {
     let waits: [fn(&mut SourceReport); 3] = [
         |it| it.probed_for = None,
         |it| it.age_ms = 5_000,
@@ -163,7 +174,7 @@ fn without_a_proof_of_the_whole_wal_the_yes_must_have_seen_the_loss() {
 }
 
 #[test]
-fn no_other_entry_grants_the_role_of_a_service_that_follows() {
+pub fn no_other_entry_grants_the_role_of_a_service_that_follows() {
     let put = |spec| {
         Command::Spec(SpecCommand::Put {
             spec: Box::new(spec),

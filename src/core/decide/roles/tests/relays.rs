@@ -54,7 +54,7 @@ fn choice(bench: &Bench) -> Command {
 }
 
 #[test]
-fn only_a_standby_that_acknowledges_nothing_gets_a_relay_and_only_on_request() {
+pub fn only_a_standby_that_acknowledges_nothing_gets_a_relay_and_only_on_request() {
     assert_eq!(chain(&bench(Mode::Lease, |_| {})), "b>c");
     assert_eq!(chain(&bench(Mode::Lease, |it| it.instances[1].priority = 0)), "c>b");
     for mut bench in [bench(Mode::Quorum, |_| {}), bench(Mode::Lease, |it| it.policy.relays = None)]

@@ -70,7 +70,21 @@ fn the_receipt_of_a_standby_that_is_no_witness_proves_nothing() {
 }
 
 #[test]
-fn after_a_lapse_only_the_fencer_of_the_hold_goes_on_in_its_epoch() {
+pub fn a_witness_with_a_new_disk_does_not_prove_the_end_of_the_hold() {
+    let mut bench = holding(&["c"]);
+    bench.cut(&["a", "c"], true, 0);
+    bench.let_lease_lapse();
+    let session = bench.role().instances[&name("c")].session;
+    let lapsed = vec![Lapsed { session, seen: bench.state.sessions()[&session].renewed }];
+    bench.apply_as(&Principal::cluster(), Command::Session(SessionCommand::Expire { lapsed }));
+    // The old host of `c` may still flush the commits of `a`.
+    bench.start("c", 13);
+    let case = Case::of(&bench.state, &service(), None).unwrap();
+    assert_eq!((case.hold().is_some(), case.hold_witnesses().count()), (true, 0));
+}
+
+#[test]
+pub fn after_a_lapse_only_the_fencer_of_the_hold_goes_on_in_its_epoch() {
     for (run, goes_on) in [(RUN, true), (Nonce(8), false)] {
         let mut bench = holding(&["b", "c"]);
         let epoch = bench.role().epoch;
@@ -95,7 +109,7 @@ fn promised(witness: &str) -> Bench {
 }
 
 #[test]
-fn the_request_proves_a_hard_rpo_and_its_approval_lifts_the_block_until_the_next_promise() {
+pub fn the_request_proves_a_hard_rpo_and_its_approval_lifts_the_block_until_the_next_promise() {
     let mut bench = promised("c");
     bench.cut(&["a", "b"], true, 60_000);
     assert_eq!(bench.asked().loss.ms, Some(5_000));
@@ -116,6 +130,16 @@ fn the_request_proves_a_hard_rpo_and_its_approval_lifts_the_block_until_the_next
 }
 
 #[test]
+pub fn a_plain_switchover_to_another_region_does_not_lift_the_block() {
+    let mut bench = promised("c");
+    bench.switchover(Some("c"));
+    bench.promises = Promises::default();
+    bench.run(3_000);
+    let lifted = bench.state.annexes().get(&service()).and_then(|it| it.rpo_lifted);
+    assert_eq!((bench.holder(), lifted), ("c", None));
+}
+
+#[test]
 pub fn a_hard_rpo_bounds_only_the_loss_of_a_witness() {
     let mut bench = promised("b");
     bench.cut(&["a", "b"], true, 5_000);
@@ -123,7 +147,7 @@ pub fn a_hard_rpo_bounds_only_the_loss_of_a_witness() {
 }
 
 #[test]
-fn a_new_session_of_the_primary_voids_the_hard_rpo_until_it_renews() {
+pub fn a_new_session_of_the_primary_voids_the_hard_rpo_until_it_renews() {
     let mut bench = promised("c");
     let is_proven =
         |bench: &Bench| Case::of(&bench.state, &service(), None).unwrap().hard_rpo().is_some();
