@@ -268,6 +268,32 @@ pub enum Mutant {
     LinksAtCheckpoint,
     /// O5: a promoted copy keeps the epochs of the source's own Regent.
     ForeignEpochsRemoved,
+    /// H10: an approval request keeps its candidate when one with more data returns.
+    BetterCandidateReplaces,
+    /// H10: an open approval request stays when a restart changes the data of its candidate.
+    ChangedDataReplaces,
+    /// N2, N6: a primary whose history has changed goes on under its grant.
+    HistoryKept,
+    /// N3: a candidate is promoted with less than the position that its grant has judged.
+    PromotesAtLeast,
+    /// N4: a former primary behind a driver is complete, whatever it has restarted with.
+    HolderCompetes,
+    /// N5: the position of a former primary after its restart is the end of its writes.
+    EndByResignation,
+    /// N7: the name of a history alone gives the epoch, even below its fork.
+    BelowFork,
+    /// N8: a policy that accepts any loss promotes an empty candidate.
+    EmptyAsks,
+    /// N9: a fence kills a candidate that was never told to promote.
+    SparesCandidate,
+    /// N12: the loss bound excuses the candidate of a switchover.
+    SwitchoverHoldsEnd,
+    /// N13: a program starts before a renewal has confirmed its grant.
+    ProgramConfirmed,
+    /// N15: an unknown position is compared as the number that encodes it.
+    UnknownByLastSeen,
+    /// N16: the first grant needs no approval when positions are unknown.
+    UnknownFirstAsks,
     /// R2: an agent obeys an older order of a cutover. The simulator leaves it out with `--omit`.
     OrdersRise,
     /// S10: the log acknowledges an entry before its fdatasync.
@@ -418,6 +444,23 @@ impl Mutant {
         (Self::ReadIndex, "read-index"),
         (Self::WatchResumes, "watch-resumes"),
         (Self::GuardCompares, "guard-compares"),
+    ];
+
+    /// The rules that the core's tests of other engines notice (`decide/roles/tests/engines/mutants.rs`).
+    pub const OF_OTHER_ENGINES: [Self; 13] = [
+        Self::ProgramConfirmed,
+        Self::BetterCandidateReplaces,
+        Self::ChangedDataReplaces,
+        Self::HistoryKept,
+        Self::PromotesAtLeast,
+        Self::HolderCompetes,
+        Self::EndByResignation,
+        Self::BelowFork,
+        Self::EmptyAsks,
+        Self::SparesCandidate,
+        Self::SwitchoverHoldsEnd,
+        Self::UnknownByLastSeen,
+        Self::UnknownFirstAsks,
     ];
 
     /// The rules that tests of a real container's fencer notice (`fencer/tests/mutants.rs`).

@@ -126,7 +126,18 @@ impl Driver {
         discard: bool,
         within: Duration,
     ) -> Result<(), CallError> {
-        self.exchange(Call::Follow { upstream: upstream.into(), discard }, within).await.map(drop)
+        let call = Call::Follow { upstream: upstream.into(), discard, redundant: false };
+        self.exchange(call, within).await.map(drop)
+    }
+
+    /// [`Self::follow`] with `discard`, for data that holds no lost write. The driver may delete its copy later.
+    pub async fn follow_redundant(
+        &self,
+        upstream: &str,
+        within: Duration,
+    ) -> Result<(), CallError> {
+        let call = Call::Follow { upstream: upstream.into(), discard: true, redundant: true };
+        self.exchange(call, within).await.map(drop)
     }
 
     /// Makes the server writable, and returns its new history with the fork as `end`.

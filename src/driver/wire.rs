@@ -87,6 +87,9 @@ pub struct Observed {
     pub is_open: bool,
     #[serde(default)]
     pub warnings: Vec<String>,
+    /// The paths of the copies of discarded data that may hold lost writes, the newest first.
+    #[serde(default)]
+    pub discarded: Vec<String>,
 }
 
 impl Observed {
@@ -100,6 +103,7 @@ impl Observed {
             streams: Vec::new(),
             is_open: false,
             warnings: Vec::new(),
+            discarded: Vec::new(),
         }
     }
 }
@@ -142,14 +146,33 @@ pub(crate) enum Call {
     Hello(Hello),
     Prepare {},
     Observe {},
-    Ping { address: String },
+    Ping {
+        address: String,
+    },
     Detach {},
-    Follow { upstream: String, discard: bool },
-    Promote { at_least: Option<Place> },
-    Admit { open: bool },
-    Sync { standbys: u32 },
-    CheckWrite { key: String, value: Option<String> },
-    CheckRead { key: String },
+    Follow {
+        upstream: String,
+        discard: bool,
+        /// With `discard`: the upstream or an earlier copy has all of this data.
+        #[serde(default)]
+        redundant: bool,
+    },
+    Promote {
+        at_least: Option<Place>,
+    },
+    Admit {
+        open: bool,
+    },
+    Sync {
+        standbys: u32,
+    },
+    CheckWrite {
+        key: String,
+        value: Option<String>,
+    },
+    CheckRead {
+        key: String,
+    },
 }
 
 impl Call {

@@ -201,19 +201,34 @@ class Valkey(Stage):
         self.assertLessEqual(len(terms), 1 + len(calls) * min(ROUNDS, 3), "two instances have taken writes in turn")
 
     def test_a_restart_of_all_servers_asks_and_a_rolling_one_does_not(self):
-        self.begin('save ""\nappendonly yes')
+        self.begin('save ""\nappendonly yes', more="settings.kept_copies = 1")
 
         def restart(_old):
             self.regent("restart", "s", "--reason", "test")
             return self.whole()
 
+        def copies():
+            return set(self.dir.glob("*/data/discarded-*"))
+
         self.assertEqual(self.change(self.whole(), restart)[1], [])
+        self.assertEqual(copies(), set(), "a rolling restart loses no write")
+        old = self.whole()
         send(signal.SIGKILL, *[self.pid(name, "postmaster") for name in NAMES])
         (request,) = until(lambda: self.json("approvals", "list")["operations"])
         self.assertIsNone(self.routed())
+        self.assertEqual(request["approval"]["candidate"], old)
+        self.assertIn("cannot be compared", self.regent("approvals", "show", "s"))
         self.regent("approvals", "approve", "s", str(request["approval"]["id"]), "--reason", "test")
         with session(self.ports[self.writes(self.whole())]) as ask:
             self.assertEqual(ask(f"SISMEMBER rows {self.acked[0][0]}"), b"1")
+
+        until(lambda: "discarded-" in self.regent("status", "s", code=None))
+        kept = copies()
+        restart(old)
+        self.assertEqual((len(kept), copies()), (2, kept))
+        for copy in kept:
+            copy.unlink()
+        until(lambda: "discarded-" not in self.regent("status", "s", code=None))
 
     def test_a_client_of_sentinel_follows_a_failover_and_can_change_nothing(self):
         nodes = [("127.0.0.1", next(PORTS)) for _ in self.lab["nodes"]]

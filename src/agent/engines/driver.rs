@@ -20,6 +20,7 @@ use regent_fencer::wire::Bound;
 
 use super::driver_probes::{self, holding};
 use super::process::{self, Process};
+use super::redundancy::Redundancy;
 use crate::config::other::DriverConfig;
 use crate::frame::Frame;
 use crate::guard::GuardError;
@@ -44,6 +45,7 @@ struct Driven {
     system: u64,
     /// The position whose discard the log has announced. A `follow` may fail many times.
     announced: Arc<Mutex<Option<Position>>>,
+    redundancy: Arc<Redundancy>,
 }
 
 /// The machine's knowledge at the beginning of a step.
@@ -93,7 +95,8 @@ pub(super) async fn start(
         driver.greeting(USUAL).await.map_err(|why| format!("cannot start the driver: {why}"))?;
     driver_probes::start(&driver, &process, frame);
     let system = xxhash_rust::xxh3::xxh3_64(greeting.engine.as_bytes()).max(1);
-    Ok(Box::new(Driven { driver, process, system, announced: Arc::default() }))
+    let redundancy = Arc::new(Redundancy::open(&frame.host.config.state_dir));
+    Ok(Box::new(Driven { driver, process, system, announced: Arc::default(), redundancy }))
 }
 
 impl Server for Driven {
@@ -190,7 +193,9 @@ impl Driven {
                     tracing::warn!(%error, "the last position is unknown; killing the primary");
                 });
                 let is_proven = process.stop(Duration::ZERO).await.map_err(failed("stopping"))?;
-                Ok(Done::Stopped { is_proven, clean: clean.ok(), is_closed: true })
+                let clean = clean.ok();
+                self.redundancy.set_resigned(clean.filter(|_| is_proven));
+                Ok(Done::Stopped { is_proven, clean, is_closed: true })
             }
             step => process.take(step).await,
         }
@@ -205,13 +210,21 @@ impl Driven {
         let upstream = known.upstream.as_ref().ok_or(StepError { doing: "follow", why })?;
         let own = known.position(&self.observe().await?, State::Standby)?;
         let discard = known.lineage.diverges(own, known.epoch);
-        if discard && self.announced.lock().replace(own) != Some(own) {
+        let is_redundant = discard && self.redundancy.holds(&known.lineage, known.epoch);
+        if discard && !is_redundant && self.announced.lock().replace(own) != Some(own) {
             tracing::warn!(
                 upstream,
                 "this standby may have writes that the primary lacks; replacing its data after a copy"
             );
         }
-        self.driver.follow(upstream, discard, SLOW).await.map_err(failed("follow"))?;
+        let followed = match is_redundant {
+            true => self.driver.follow_redundant(upstream, SLOW).await,
+            false => self.driver.follow(upstream, discard, SLOW).await,
+        };
+        // The call may have taken effect even if it has failed.
+        self.redundancy.set_resigned(None);
+        followed.map_err(failed("follow"))?;
+        self.redundancy.followed(known.epoch).await;
         *self.announced.lock() = None;
         Ok(())
     }
@@ -226,6 +239,7 @@ impl Driven {
                 why: "the server has lost data since its receipt".to_owned(),
             });
         }
+        self.redundancy.set_resigned(None);
         guard.arm(guard.fits(doing, job.arm)?).await.map_err(failed(doing))?;
         match self.driver.promote(seen.position.as_ref(), SOON).await {
             Ok(place) => {

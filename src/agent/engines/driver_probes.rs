@@ -120,11 +120,21 @@ impl Looks {
                 self.serves.send_replace(seen.state == State::Primary && seen.is_open);
                 let warning = (!seen.warnings.is_empty()).then(|| seen.warnings.join("; "));
                 process.report(Report::Condition(ConditionKind::SettingIgnored, warning));
+                let copies = discarded_copies(&seen.discarded);
+                process.report(Report::Condition(ConditionKind::DiscardedData, copies));
                 glimpsed(glimpse(seen));
                 process.report(Report::Probed(Ok(began.elapsed())));
             }
         }
     }
+}
+
+fn discarded_copies(paths: &[String]) -> Option<String> {
+    let others = match paths.len() {
+        0 | 1 => String::new(),
+        count => format!(" and {} more", count - 1),
+    };
+    Some(format!("writes that the primary lacks may be in {}{others}", paths.first()?))
 }
 
 fn glimpse(seen: Observed) -> Glimpse {

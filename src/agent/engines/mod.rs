@@ -6,6 +6,7 @@ mod driver;
 mod driver_probes;
 mod process;
 mod program;
+mod redundancy;
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;

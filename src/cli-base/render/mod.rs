@@ -1,5 +1,6 @@
 //! What is printed: tables for people, JSON for programs, one notion of "colour or not".
 
+mod candidates;
 pub mod diff;
 pub mod drill;
 pub mod health;

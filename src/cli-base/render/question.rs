@@ -1,8 +1,6 @@
 //! One open approval on one screen: what happened, what is missing, what is lost, and what each answer does.
 
-use regent_core::decide::roles::verdict::SILENT_AFTER;
 use regent_core::reason;
-use regent_core::role::Lsn;
 use regent_rpc::convert::reason::reason_in;
 use regent_rpc::convert::sentences;
 use regent_rpc::convert::words::{Cause, InstanceState, OperationKind, Phase};
@@ -10,7 +8,7 @@ use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
 use super::table::Table;
-use super::text;
+use super::{candidates, text};
 use crate::duration;
 
 /// The operator whose approval `two_person` usually discounts.
@@ -31,6 +29,7 @@ fn request(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> S
     let is_last_copy = matches!(code, "ask_last_copy" | "ask_last_copy_unproven");
     let question = match is_last_copy {
         true => format!("end the quarantine of {candidate}, and promote it?"),
+        false if *candidate == row.from => format!("promote {candidate}, the old primary, again?"),
         false => format!("promote {candidate} in the place of {}?", row.from),
     };
     head.pair("request", question);
@@ -77,7 +76,10 @@ fn request(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> S
             answers.pair(&say("deny"), no);
             answers.pair("no answer", none);
         }
-        return format!("{head}\n{}\n{answers}", candidates(seen, Some(&row.from), candidate));
+        return format!(
+            "{head}\n{}\n{answers}",
+            candidates::table(seen, Some(&row.from), candidate)
+        );
     }
     if !is_last_copy {
         head.pair("old primary", old_primary(seen, &row.from, &terms));
@@ -100,12 +102,12 @@ fn request(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> S
     }
     let (table, old, expects_proof) = match is_last_copy {
         true => (
-            candidates(seen, None, candidate),
+            candidates::table(seen, None, candidate),
             format!("the original of {}", row.from),
             code == "ask_last_copy",
         ),
         false => (
-            candidates(seen, Some(&row.from), candidate),
+            candidates::table(seen, Some(&row.from), candidate),
             row.from.clone(),
             expects_proof(seen, &row.from, &terms),
         ),
@@ -203,37 +205,6 @@ fn approvers_without(terms: &v1::ApprovalTerms, discounted: &str) -> String {
     }
 }
 
-/// Each instance beside the old primary, and why it is the candidate or is not. Among last copies the old
-/// primary is a candidate too, and no instance fetches WAL.
-fn candidates(seen: &v1::ExplainResponse, old: Option<&str>, chosen: &str) -> Table {
-    let end = |one: &v1::InstanceView| {
-        Some(one.fact.as_ref()?.observation.as_ref()?.position.as_ref()?.end)
-    };
-    let held = seen.instances.iter().find(|one| one.instance == chosen).and_then(end);
-    let mut table = Table::new(["instance", "where", "wal", "as candidate"]).fitted();
-    for one in seen.instances.iter().filter(|one| Some(one.instance.as_str()) != old) {
-        let is_heard = one
-            .fact
-            .as_ref()
-            .is_some_and(|it| it.lost_ms.is_none() && it.age_ms <= SILENT_AFTER.as_ms());
-        let why = match one.row.as_ref() {
-            _ if one.instance == chosen && is_heard => "chosen",
-            _ if one.instance == chosen => "chosen, but does not report now",
-            _ if !is_heard => "does not report",
-            Some(row) if !row.quarantined.is_empty() => "quarantined",
-            _ if end(one) > held && old.is_none() => "has more WAL, which a rewind discards",
-            _ if end(one) > held => "has more WAL, which the chosen one fetches first",
-            _ if one.priority == 0 => "priority 0",
-            _ if end(one).is_none() => "names no WAL position",
-            _ if end(one) < held => "has less WAL",
-            _ => "has the same WAL, and comes later by region, priority or name",
-        };
-        let wal = end(one).map(|end| Lsn(end).to_string()).unwrap_or_default();
-        table.row([one.instance.clone(), text::locality(&one.locality), wal, why.to_owned()]);
-    }
-    table
-}
-
 /// The effects of a yes, a no and no answer, for a request that waives no proof. `None`: it may waive one.
 pub fn plain_answers(asked: &v1::Approval) -> Option<[&'static str; 3]> {
     let question = asked.question_reason.clone().map(reason_in).unwrap_or_default();
@@ -315,6 +286,12 @@ fn answers(
         Some(said) => {
             let what = if said.granted { "granted" } else { "denied" };
             lines.push(format!("The request was {what} by {}: {}\n", said.by, said.reason));
+            if is_fenced && !said.granted {
+                lines.push(format!(
+                    "regent failover {service} [--to INSTANCE] --reason ... --yes\n    \
+                     requests approval again.\n"
+                ));
+            }
         }
         None if asked.without_out => lines.push(offer("approve", "", &at_once)),
         None if expects_proof => {

@@ -461,7 +461,7 @@ pub fn instances(views: &[v1::InstanceView]) -> Table {
             view.instance.clone(),
             recent(view).map_or("unknown".to_owned(), |seen| text::word(seen.run().as_str_name())),
             fact.map_or("never".to_owned(), |fact| format!("{} ago", span(fact.age_ms))),
-            at.map(|at| on_timeline(at.end, at.timeline)).unwrap_or_default(),
+            at.map(on_timeline).unwrap_or_default(),
             order(row.directive.as_ref()),
             if view.row.is_none() { String::new() } else { armed(&row, last) },
         ]);
@@ -528,13 +528,14 @@ pub fn receipts(fence: &v1::RoleFence) -> Table {
         table.row([
             row.instance.clone(),
             proof(row.receipt.as_ref()),
-            at.map(|at| on_timeline(at.end, at.timeline)).unwrap_or_default(),
+            at.map(on_timeline).unwrap_or_default(),
         ]);
     }
     table
 }
 
 /// Only PostgreSQL has timelines.
-fn on_timeline(end: u64, timeline: u32) -> String {
-    if timeline == 0 { lsn(end) } else { format!("{} tl {timeline}", lsn(end)) }
+fn on_timeline(at: v1::Position) -> String {
+    let end = super::candidates::end_text(regent_rpc::convert::role::position_in(at));
+    if at.timeline == 0 { end } else { format!("{end} tl {}", at.timeline) }
 }

@@ -6,6 +6,7 @@
 use super::step::halt;
 use super::{Local, Notebook, Pledge, Step, World};
 use crate::id::{Epoch, InstanceName, Revision};
+use crate::mutant::{Mutant, leaves_out};
 use crate::role::observe::Run;
 use crate::role::{Order, Position, Proof};
 use crate::spec::Engine;
@@ -63,7 +64,9 @@ impl Choice<'_> {
                 self.say(Pledge { fence, proof, position, is_proven: true }).unwrap_or(Step::Rest)
             }
             (Run::Down, _) if !is_granted => Step::Rest,
-            (Run::Down, _) if !world.holds_lease => UNCONFIRMED,
+            (Run::Down, _) if !world.holds_lease && !leaves_out(Mutant::ProgramConfirmed) => {
+                UNCONFIRMED
+            }
             (Run::Down, _) if !leads => Step::NoteLead(epoch),
             (Run::Down, _) => Step::StartPrimary,
             _ if !is_granted || !leads || self.local.is_unhealthy => Step::Kill,
@@ -77,17 +80,22 @@ impl Choice<'_> {
     fn lead(&self, epoch: Epoch) -> Step {
         let (world, leads) = (self.world, self.book.led == epoch);
         let Some(branch) = self.book.lineage.of(epoch) else { return Step::Rest };
+        let has_base = world.received.is_some_and(|own| own.covers(&branch.base));
         match (world.run, branch.name, self.local.history) {
             (Run::Down, ..) => Step::Stuck("the server has stopped, and needs a failover"),
             (Run::Primary, ..) if !leads => Step::Kill,
-            (Run::Primary, Some(recorded), Some(own)) if recorded != own => Step::Kill,
+            (Run::Primary, Some(recorded), Some(own))
+                if recorded != own && !leaves_out(Mutant::HistoryKept) =>
+            {
+                Step::Kill
+            }
             (Run::Primary, Some(_), Some(_)) => self.serve(epoch),
             (Run::Primary, None, Some(own)) => Step::ReportHistory(epoch, own),
             _ if world.run != Run::Standby || !world.answers => Step::Rest,
             // A command from outside has demoted the server.
             (_, Some(_), _) => Step::Kill,
             _ if world.upstream() != Some(&None) => Step::Detach,
-            _ if !world.received.is_some_and(|own| own.covers(&branch.base)) => Step::Kill,
+            _ if !has_base && !leaves_out(Mutant::PromotesAtLeast) => Step::Kill,
             _ if !world.shut => Step::ShutReaders,
             _ if !world.holds_lease => UNCONFIRMED,
             _ if !leads => Step::NoteLead(epoch),
@@ -156,7 +164,11 @@ impl Choice<'_> {
                 Step::Pledge(Pledge { fence, proof, position, is_proven: world.proven })
             }
             // N9: this server was never told to promote.
-            (None, Run::Standby) if has_data && self.book.led < self.book.seen().epoch => {
+            (None, Run::Standby)
+                if has_data
+                    && self.book.led < self.book.seen().epoch
+                    && !leaves_out(Mutant::SparesCandidate) =>
+            {
                 Step::Pledge(Pledge {
                     fence,
                     proof: Proof::Stopped,

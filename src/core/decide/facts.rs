@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 use super::replay::Pace;
 use crate::agent::calm::{BEAT, CALL_WITHIN, SILENT_AFTER, STANDBY_REST};
 use crate::id::{InstanceName, Revision, ServiceName};
+use crate::role::lineage::Extent;
 use crate::role::observe::{Observation, Run};
-use crate::role::{CompleteProof, Loss};
+use crate::role::{CompleteProof, Loss, Position};
 use crate::time::{Micros, Reading};
 
 /// What is known of one instance.
@@ -42,6 +43,8 @@ struct Known {
     replays: BTreeMap<InstanceName, Pace>,
     /// See [`Facts::commits_wait`].
     commits_wait: BTreeMap<InstanceName, bool>,
+    /// The last known position of each server whose newest report has none.
+    former_positions: BTreeMap<InstanceName, Position>,
     /// The count of [`Facts::news`] at its last news.
     news: u64,
 }
@@ -159,6 +162,13 @@ impl Facts {
                 let lost = fact.lost.filter(|at| at.since(heard) > Micros(0));
                 let is_news = observation.is_news(&fact.observation) || lost != fact.lost;
                 let called = fact.called.filter(|at| heard.is_before(*at));
+                match [&fact.observation, &observation].map(|it| it.position.map(Extent::of)) {
+                    [Some(Extent::Known(was)), None | Some(Extent::Unknown)] => {
+                        known.former_positions.insert(instance.clone(), was);
+                    }
+                    [_, None | Some(Extent::Unknown)] => {}
+                    _ => _ = known.former_positions.remove(instance),
+                }
                 *fact = Fact { observation, heard, lost, called };
                 is_news
             }
@@ -226,6 +236,19 @@ impl Facts {
     /// What is known of one instance.
     pub fn of(&self, service: &ServiceName, instance: &InstanceName) -> Option<&Fact> {
         self.rows.get(service)?.instances.get(instance)
+    }
+
+    /// The newest position that this leader has seen of a server behind a driver, unless the server has been
+    /// empty since. It survives a restart that makes the position unknown (N15).
+    pub fn last_known_position(
+        &self,
+        service: &ServiceName,
+        instance: &InstanceName,
+    ) -> Option<Position> {
+        match self.of(service, instance)?.observation.position.map(Extent::of) {
+            Some(Extent::Known(position)) => Some(position),
+            _ => self.rows.get(service)?.former_positions.get(instance).copied(),
+        }
     }
 
     /// The standby through which `seen` gets the WAL of `primary` (D20).

@@ -27,6 +27,7 @@ const HARMLESS: [ConditionKind; 20] = [
     ConditionKind::ArchiveForeign,
     ConditionKind::DatabaseReadOnly,
     ConditionKind::DataDiffers,
+    ConditionKind::DiscardedData,
     ConditionKind::ArchiveGap,
     ConditionKind::WraparoundNear,
     ConditionKind::CertificateNotLoaded,

@@ -74,6 +74,8 @@ pub enum ConditionKind {
     HostDiffers,
     /// The server serves another certificate than its file has, also after a reload.
     CertificateNotLoaded,
+    /// A driver keeps copies of discarded data that may hold acknowledged writes; the detail names them.
+    DiscardedData,
     /// A database will run out of transaction ids soon.
     WraparoundNear,
     /// The host shuts down: a primary hands its role over, and the agent stops the server.
@@ -135,6 +137,7 @@ worded!(ConditionKind {
     ApplicationRefused = "application_refused",
     HostDiffers = "host_differs",
     CertificateNotLoaded = "certificate_not_loaded",
+    DiscardedData = "discarded_data",
     WraparoundNear = "wraparound_near",
     HostStops = "host_stops",
     DataDiffers = "data_differs",

@@ -12,6 +12,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Lsn, Position};
 use crate::id::Epoch;
+use crate::mutant::{Mutant, leaves_out};
 
 /// A standby that has missed more promotions needs a full copy anyway.
 const KEPT: usize = 16;
@@ -53,6 +54,31 @@ pub enum Holding {
     At(HistoryName, Lsn),
 }
 
+/// What a [`Position`] from [`Lineage::position`] says about the data of a server.
+///
+/// Agents and the log encode unknown data as a position without an epoch. Its end is not comparable with that
+/// of another server, so code that compares servers must go through this type (N15).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Extent {
+    /// The server has no data.
+    Empty,
+    /// The server has data of an unknown age: from an append-only file, or of a history that the log lacks.
+    Unknown,
+    /// The data reaches this position.
+    Known(Position),
+}
+
+impl Extent {
+    /// Decodes the position of a server behind a driver.
+    pub fn of(position: Position) -> Self {
+        match position {
+            _ if position.epoch != Epoch::NONE => Self::Known(position),
+            _ if position == Position::default() => Self::Empty,
+            _ => Self::Unknown,
+        }
+    }
+}
+
 /// The newest histories of a service, by rising epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 #[cbor(transparent)]
@@ -85,7 +111,8 @@ impl Lineage {
         self.0.drain(..self.0.len().saturating_sub(KEPT));
     }
 
-    /// The position of a server. An unknown history ranks below each known one, and above no data.
+    /// The position of a server, as agents send it and the log stores it; [`Extent::of`] decodes it. Unknown
+    /// data covers no watermark, so its loss has no bound. It differs from no data, so N3 notices a wipe.
     pub fn position(&self, holding: Holding) -> Position {
         let at = |epoch, end| Position { epoch, end, timeline: 0 };
         let (name, end) = match holding {
@@ -94,16 +121,19 @@ impl Lineage {
             Holding::At(name, end) => (name, end),
         };
         let Some(own) = self.named(name) else { return at(Epoch::NONE, end.max(Lsn(1))) };
-        let before = self.ancestry(own).take_while(|it| end < it.base.end);
+        let before =
+            self.ancestry(own).take_while(|it| end < it.base.end && !leaves_out(Mutant::BelowFork));
         let epochs = before.map(|it| it.base.epoch).filter(|epoch| *epoch != Epoch::NONE);
         at(epochs.last().unwrap_or(own.epoch), end)
     }
 
     /// D16: whether a server at `own` may have data that the history of `epoch` lacks.
     pub fn diverges(&self, own: Position, epoch: Epoch) -> bool {
-        if own.epoch == Epoch::NONE {
-            return own != Position::default();
-        }
+        let own = match Extent::of(own) {
+            Extent::Empty => return false,
+            Extent::Unknown => return true,
+            Extent::Known(own) => own,
+        };
         let mut forks = self.of(epoch).into_iter().flat_map(|it| self.ancestry(it));
         own.epoch != epoch && !forks.any(|it| it.base.epoch == own.epoch && own.end <= it.base.end)
     }
@@ -116,7 +146,7 @@ impl Lineage {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::id::Revision;
 
@@ -136,13 +166,22 @@ mod tests {
     }
 
     #[test]
-    fn an_end_below_a_fork_belongs_to_the_history_before() {
+    pub fn an_end_below_a_fork_belongs_to_the_history_before() {
         let position = |name, end| lineage().position(Holding::At(HistoryName(name), Lsn(end)));
         assert_eq!(position(12, 1_200), at(12, 1_200));
         assert_eq!(position(12, 1_199), at(8, 1_199));
         assert_eq!(position(12, 700), at(5, 700));
         assert!(position(77, 9_000) < position(5, 0));
         assert!(lineage().position(Holding::Empty) < position(77, 0));
+    }
+
+    #[test]
+    fn data_without_a_recorded_history_is_unknown_whatever_its_end() {
+        let extent = |holding| Extent::of(lineage().position(holding));
+        let foreign = |end| Holding::At(HistoryName(77), Lsn(end));
+        assert_eq!([Holding::Unplaced, foreign(0), foreign(900)].map(extent), [Extent::Unknown; 3]);
+        assert_eq!(extent(Holding::Empty), Extent::Empty);
+        assert_eq!(extent(Holding::At(HistoryName(5), Lsn(1))), Extent::Known(at(5, 1)));
     }
 
     #[test]

@@ -138,11 +138,9 @@ async fn a_full_copy_that_breaks_off_leaves_the_old_data_and_position() {
 
 #[tokio::test]
 async fn a_slow_copy_of_discarded_data_spans_calls_and_can_be_loaded() {
-    for mut rig in Rig::each("save \"\"") {
-        rig.settings["kept_copies"] = json!(1);
+    for rig in Rig::each("save \"\"") {
         let (a, mut b) = (rig.primary("a").await, rig.primary("b").await);
         let dir = b.hello.data_dir.clone();
-        fs::write(dir.join("discarded-1.rdb"), "").unwrap();
         Client::of(&b).expect("CONFIG SET rdb-key-save-delay 400000", "+OK");
         eventually(async || b.driver.follow(&a.address, true, SHORT).await.is_ok()).await;
         b.join(&a, true).await.unwrap();
@@ -153,6 +151,27 @@ async fn a_slow_copy_of_discarded_data_spans_calls_and_can_be_loaded() {
         b.start().await.unwrap();
         b.admit(true).await.unwrap();
         assert_eq!(b.has("b").await, Ok(true));
+    }
+}
+
+#[tokio::test]
+async fn only_redundant_copies_are_rotated_and_the_others_are_reported() {
+    for mut rig in Rig::each("save \"\"") {
+        rig.settings["kept_copies"] = json!(1);
+        let (a, b) = (rig.primary("a").await, rig.primary("b").await);
+        let dir = &b.hello.data_dir;
+        for older in ["discarded-1.rdb", "redundant-1.rdb"] {
+            fs::write(dir.join(older), "").unwrap();
+        }
+        // The upstream that made the first copy redundant fails before it has replaced the data.
+        let gone = rig.started("gone").await;
+        b.driver.follow_redundant(&gone.address, LONG).await.unwrap();
+        b.join(&a, true).await.unwrap();
+        b.until("report both copies", |it| it.discarded.len() == 2).await.unwrap();
+        let names = fs::read_dir(dir).unwrap().map(|it| it.unwrap().file_name());
+        let names: Vec<_> = names.map(|it| it.into_string().unwrap()).collect();
+        assert_eq!(names.iter().filter(|it| it.starts_with("redundant-")).count(), 1, "{names:?}");
+        assert!(dir.join("discarded-1.rdb").exists() && !dir.join("redundant-1.rdb").exists());
     }
 }
 

@@ -9,7 +9,7 @@ use super::discard;
 use super::error::{Error, Result};
 use super::info::Info;
 use super::resp::{Connection, with_kept};
-use super::review::Review;
+use super::review::{Findings, Review};
 use super::server::Server;
 use crate::wire::{Observed, State, Upstream};
 
@@ -48,6 +48,7 @@ impl Observer {
         let is_loading = info.is_loading() || awaits_copy;
         let role = if info.is_primary() { State::Primary } else { State::Standby };
         let silent_ms = self.silent_ms(info);
+        let Findings { warnings, discarded } = self.review.lock().findings(server, info);
         Observed {
             state: if is_loading { State::Loading } else { role },
             is_empty: !is_loading && !info.has_data() && info.position().is_none(),
@@ -59,7 +60,8 @@ impl Observer {
             }),
             streams: info.streams(),
             is_open: info.is_open(),
-            warnings: self.review.lock().warnings(server, info),
+            warnings,
+            discarded,
         }
     }
 

@@ -1,4 +1,4 @@
-//! Warnings about the server's configuration.
+//! Warnings about the server's configuration, and the list of discarded copies.
 //!
 //! A review asks the upstream too, so it runs in a thread: it must never delay an observation.
 
@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use super::discard::CopyKind;
 use super::error::{Error, Result};
 use super::info::Info;
 use super::resp::Connection;
@@ -31,17 +32,24 @@ const ROLE_COMMANDS: [&[&str]; 5] = [
 pub struct Review {
     /// The server process and the stream that the last review saw, and its start.
     last: Option<(String, Instant)>,
-    running: Option<JoinHandle<Result<Vec<String>>>>,
-    warnings: Vec<String>,
+    running: Option<JoinHandle<Result<Findings>>>,
+    findings: Findings,
+}
+
+/// The result of one review.
+#[derive(Clone, Default)]
+pub struct Findings {
+    pub warnings: Vec<String>,
+    pub discarded: Vec<String>,
 }
 
 impl Review {
-    /// Returns the warnings of the last complete review, and begins another if one is due.
-    pub fn warnings(&mut self, server: &Arc<Server>, info: &Info) -> Vec<String> {
+    /// Returns the findings of the last complete review, and begins another if one is due.
+    pub fn findings(&mut self, server: &Arc<Server>, info: &Info) -> Findings {
         if let Some(Ok(Ok(found))) =
             self.running.take_if(|it| it.is_finished()).map(JoinHandle::join)
         {
-            self.warnings = found;
+            self.findings = found;
         }
         let subject = ["run_id", "master_link_status"].map(|it| info.text(it)).join(" ");
         let is_due =
@@ -51,11 +59,20 @@ impl Review {
             self.last = Some((subject, Instant::now()));
             self.running = thread::Builder::new().spawn(move || review(&server)).ok();
         }
-        self.warnings.clone()
+        self.findings.clone()
     }
 }
 
-fn review(server: &Server) -> Result<Vec<String>> {
+fn review(server: &Server) -> Result<Findings> {
+    let (mut warnings, dir) = (review_configuration(server)?, &server.hello.data_dir);
+    let copies = CopyKind::Discarded.list(dir).unwrap_or_else(|error| {
+        warnings.push(Error::file("list the discarded copies in", dir, &error).to_string());
+        Vec::new()
+    });
+    Ok(Findings { warnings, discarded: copies.iter().map(|it| it.display().to_string()).collect() })
+}
+
+fn review_configuration(server: &Server) -> Result<Vec<String>> {
     let deadline = Instant::now() + WITHIN;
     let mut found = Vec::new();
     for login in BTreeSet::from([server.login(), server.replication_login()]) {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::discard;
+use super::discard::{self, CopyKind};
 use super::error::{Error, Result};
 use super::info::{Info, NO_UPSTREAM};
 use super::resp::{Connection, pause, split_address};
@@ -79,7 +79,7 @@ pub fn follow(
     server: &Server,
     connection: &mut Connection,
     upstream: &str,
-    discard: bool,
+    discard: Option<CopyKind>,
 ) -> Result {
     let address = split_address(upstream)?;
     server.set_replication_login(connection)?;
@@ -87,9 +87,9 @@ pub fn follow(
     if info.upstream().as_deref() == Some(upstream) && (info.is_streaming() || info.is_loading()) {
         return Ok(());
     }
-    if discard && !discard::is_discarded(server, &info) {
+    if let Some(kind) = discard.filter(|kind| !discard::has_copy(server, &info, *kind)) {
         let detached = detach(connection)?;
-        discard::keep_copy(server, connection, &detached)?;
+        discard::keep_copy(server, connection, &detached, kind)?;
     }
     // The server ignores a `REPLICAOF` that names its present upstream.
     replicate(connection, address)

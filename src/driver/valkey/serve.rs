@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::discard::CopyKind;
 use super::error::{Error, Result};
 use super::observe::Observer;
 use super::peers::Peers;
@@ -77,7 +78,9 @@ impl Valkey {
                 let info = self.change(deadline, |_, it| roles::detach(it))?;
                 json!(self.observer.describe(self.server()?, &info))
             }
-            Call::Follow { upstream, discard } => {
+            Call::Follow { upstream, discard, redundant } => {
+                let kind = if redundant { CopyKind::Redundant } else { CopyKind::Discarded };
+                let discard = discard.then_some(kind);
                 self.change(deadline, |server, it| roles::follow(server, it, &upstream, discard))?;
                 json!({})
             }

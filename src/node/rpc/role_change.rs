@@ -64,8 +64,18 @@ impl OperationHandler {
             let open = RoleCommand::OpenFence { kind, seen, reason: reason.into() };
             return Ok((Command::Role(service, open), role.fence.as_ref().map(|it| it.operation)));
         }
+        let redirects = self.0.state.read().may_redirect(&service, to.as_ref());
+        if !redirects {
+            self.fits_open_fence(&service, &role, to.as_ref())?;
+        }
         if let Some(to) = &to {
             self.can_be_wished_for(&role, to)?;
+        }
+        if redirects {
+            let (kind, seen) =
+                (FenceKind::Failover { verdict, to }, Self::seen(&role, request.seen));
+            let open = RoleCommand::OpenFence { kind, seen, reason: reason.into() };
+            return Ok((Command::Role(service, open), role.fence.as_ref().map(|it| it.operation)));
         }
         if let Some(open) = role.fence.as_ref().filter(|fence| fence.kind.is_planned()) {
             let command = Command::Role(
@@ -114,19 +124,55 @@ impl OperationHandler {
         }
     }
 
-    /// The log judges what a candidate of a failover must be; that one is there at all, it cannot
-    /// know. And once a fence is open, the wish is whose it is.
+    /// Refuses a failover that cannot change the open role change. The hint must name a command that works:
+    /// a failover cannot be aborted once its primary has stopped.
+    fn fits_open_fence(
+        &self,
+        service: &ServiceName,
+        role: &ServiceRole,
+        to: Option<&InstanceName>,
+    ) -> Result<(), Status> {
+        let Some(open) = &role.fence else { return Ok(()) };
+        let (id, state) = (open.operation, self.0.state.read());
+        let asked =
+            state.operations().get(&(service.clone(), id)).and_then(|it| it.approval.as_ref());
+        let other = to.filter(|to| open.kind.wanted() != Some(*to));
+        let (why, hint) = match (open.kind.is_planned(), asked, other) {
+            (true, _, Some(to)) => (
+                format!("operation {id} is open, and not for {to}"),
+                "leave --to out: that turns the switchover into a failover".to_owned(),
+            ),
+            (false, Some(asked), _) => {
+                let (request, candidate) = (asked.id, &asked.candidate);
+                let mut why =
+                    format!("failover {id} is open; its request {request} is for {candidate}");
+                if asked.is_denied() || to.is_some_and(|to| to != candidate) {
+                    why += ", and cannot be replaced until all coordinators are upgraded";
+                }
+                (why, format!("see `regent approvals show {service}`"))
+            }
+            (false, None, Some(to)) => (
+                format!("failover {id} is open, and has no approval request yet"),
+                format!(
+                    "see `regent status {service}`: repeat this command if the failover requests \
+                     approval, or switch over to {to} after it"
+                ),
+            ),
+            (_, _, None) => return Ok(()),
+        };
+        Err(status::refused("fence_open", why, hint))
+    }
+
+    /// The log judges what a candidate of a failover must be, but cannot know whether its agent is connected.
     fn can_be_wished_for(&self, role: &ServiceRole, to: &InstanceName) -> Result<(), Status> {
-        if let Some(open) = role.fence.as_ref().filter(|open| open.kind.wanted() != Some(to)) {
-            let why = format!("operation {} is open, and not for {to}", open.operation);
-            let hint = "leave --to out, or `regent operations abort` it first";
-            return Err(status::refused("fence_open", why, hint));
-        }
         // The log refuses an instance in quarantine, and says why.
         let row = role.instances.get(to).filter(|row| row.quarantined.is_none());
         if row.is_some_and(|row| !self.0.clocks.has_agent(role, row.session)) {
             let why = format!("the agent of {to} does not report, so it cannot take over");
-            let hint = "start its agent, or leave --to out: the best of the others is promoted";
+            let hint = match role.fence.as_ref().filter(|it| !it.kind.is_planned()) {
+                Some(_) => "start its agent, or name another instance",
+                None => "start its agent, or leave --to out: the best of the others is promoted",
+            };
             return Err(status::refused("not_free", why.to_string(), hint));
         }
         Ok(())

@@ -154,6 +154,7 @@ impl Machine {
 
     pub(super) fn begin(&mut self, step: Step) {
         let arm = match (&step, self.lease.right.lease) {
+            (Step::StartPrimary, None) if leaves_out(Mutant::ProgramConfirmed) => None,
             (Step::StartPrimary | Step::Promote(_), None) => return,
             (Step::StartPrimary | Step::Promote(_), Some(until)) => Some(self.next_arm(until)),
             _ => None,

@@ -13,7 +13,7 @@ use crate::id::{InstanceName, Revision};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::{Lsn, Position};
-use crate::spec::{InstanceSpec, OnViolation};
+use crate::spec::{Engine, InstanceSpec, OnViolation};
 use crate::state::role::plan;
 use crate::state::role::row::{Approval, Fence, Operation};
 use crate::time::Micros;
@@ -217,8 +217,8 @@ impl<'l> Look<'l> {
         self.may_ask() && !self.spec.instances.iter().any(follows)
     }
 
-    /// The instance that people are asked about. It changes only when it is gone, and stays in the region
-    /// that a person has chosen.
+    /// The instance that people are asked about. It changes only when it is gone or H10 replaces it, and
+    /// stays in the region that a person has chosen.
     fn subject_abroad(&mut self, id: Revision, row: &Operation) -> Option<InstanceName> {
         let was = row.approval.as_ref().map(|asked| &asked.candidate).or(row.kind.wanted())?;
         // The node that took a request for a region knew no WAL positions, so its choice is provisional.
@@ -231,7 +231,7 @@ impl<'l> Look<'l> {
         }
         if self.best_abroad(|one| one.name == *was).is_some() {
             self.memory.candidate_away = None;
-            return Some(was.clone());
+            return Some(self.better_abroad(was, row, region).unwrap_or(was).clone());
         }
         let since = *self.memory.candidate_away.get_or_insert(self.view.now);
         if self.view.now.since(since) < CANDIDATE_AWAY {
@@ -239,6 +239,27 @@ impl<'l> Look<'l> {
         }
         let best = self.best_abroad(|one| row.is_automatic() || self.spec.is_near(was, &one.name));
         best.map(|one| one.name.clone())
+    }
+
+    /// H10: an instance with more data than `was`, which cannot fetch that data behind a driver. Standbys that
+    /// still stream overtake each other, so they are compared only under the fence.
+    fn better_abroad(
+        &self,
+        was: &InstanceName,
+        row: &Operation,
+        region: Option<&str>,
+    ) -> Option<&'l InstanceName> {
+        let rank = |name: &InstanceName| {
+            let seen = &self.view.facts.of(self.name, name)?.observation;
+            let streams = seen.receiver.as_ref().is_some_and(|it| it.streams);
+            seen.position.filter(|_| !streams).map(|at| self.data_rank(name, at))
+        };
+        let own = rank(was).filter(|_| self.engine() == Engine::Driver)?;
+        let best = self.best_abroad(|one| {
+            (row.is_automatic() || region == Some(&one.locality.region))
+                && rank(&one.name).is_some_and(|it| it.exceeds(own))
+        });
+        best.map(|one| &one.name)
     }
 
     fn best_abroad(&self, wanted: impl Fn(&InstanceSpec) -> bool) -> Option<&'l InstanceSpec> {
@@ -254,7 +275,7 @@ impl<'l> Look<'l> {
             (
                 !self.view.state.is_closed(&one.locality),
                 Reverse(rank),
-                self.replayed(&one.name),
+                self.replayed(&one.name).map(|at| (self.data_rank(&one.name, at), at.timeline)),
                 one.priority,
                 Reverse(&one.name),
             )

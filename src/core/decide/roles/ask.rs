@@ -130,12 +130,13 @@ impl Look<'_> {
         self.role.instances.keys().find_map(replays)
     }
 
-    /// Why a question has to be asked anew, whatever its candidate holds.
+    /// Why a request has to be replaced, whatever loss it shows.
     pub(super) fn why_void(&self, asked: &Approval, candidate: &InstanceName) -> Option<Reason> {
         if asked.candidate != *candidate {
             return asked.broken_by(candidate, None, asked.loss);
         }
-        asked.why_stale(&self.spec.policy.approvals, self.view.wall)
+        let stale = asked.why_stale(&self.spec.policy.approvals, self.view.wall);
+        stale.or_else(|| self.data_changed(asked))
     }
 
     /// The proposal of a question. `broken` is the ceiling that makes the one before it void.
@@ -147,6 +148,7 @@ impl Look<'_> {
         why: &Reason,
         broken: Option<Reason>,
     ) -> Action {
+        let why = &self.with_data_doubt(why, candidate, holds);
         let (service, without_out) = (self.name.clone(), case.out(candidate).is_err());
         let likely = holds.and_then(|holds| case.likely_ms_of(&holds)).filter(|_| without_out);
         let likely = likely.map_or(Reason::NONE, |ms| reason!(likely_loss, ms));

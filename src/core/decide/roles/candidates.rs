@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use super::Look;
+use super::subject::DataRank;
 use super::verdict::is_fresh;
 use crate::id::InstanceName;
 use crate::mutant::{Mutant, leaves_out};
@@ -188,8 +189,14 @@ impl<'l> Look<'l> {
             })
             .collect();
         let case = self.case(None);
-        found.sort_by_key(|it| {
-            let asked_for = asked == Some(&it.spec.name);
+        // The leader chose that instance before the receipts, and behind a driver it cannot fetch what it lacks.
+        let is_provisional = self.engine() == crate::spec::Engine::Driver
+            && !fence.kind.is_planned()
+            && self.is_automatic(fence);
+        found.sort_by_cached_key(|it| {
+            let asked_for = asked == Some(&it.spec.name) && !is_provisional;
+            let rank = self.data_rank(&it.spec.name, it.position);
+            let is_holder = self.role.holder.as_ref() == Some(&it.spec.name);
             Reverse((
                 !self.is_barred(&it.spec.name),
                 asked_for,
@@ -203,10 +210,11 @@ impl<'l> Look<'l> {
                     .facts
                     .of(self.name, &it.spec.name)
                     .is_some_and(|it| it.observation.lacks_site_slot),
-                it.position,
+                (rank, it.position.timeline),
                 self.engine() != crate::spec::Engine::Exec
                     || self.cooling_down(&it.spec.name).is_none(),
-                self.role.holder.as_ref() != Some(&it.spec.name),
+                // Without any evidence, the holder is the last choice that was made by the data.
+                is_holder == (rank == DataRank::Unseen),
                 preference(self.spec, home, it.spec),
             ))
         });

@@ -48,6 +48,7 @@ impl Look<'_> {
             self.memory.cut = Some((fence.fence, self.view.now));
         }
         self.note_fetch(fence);
+        self.note_subject(fence);
         self.back_only(fence, since)
             .or_else(|| self.staged(fence, since))
             .unwrap_or_else(|| self.unplanned(fence, since))
@@ -126,7 +127,7 @@ impl Look<'_> {
                 Err(why) => why_not.push(format!("{}: {why}", candidate.spec.name)),
             }
         }
-        let subject = self.subject(fence, &candidates);
+        let subject = self.subject(fence, &candidates, since);
         let may_lead = abroad.is_none() || self.approval(fence).is_some_and(Approval::is_granted);
         let best = subject.filter(|_| may_lead).map(|at| &candidates[at]);
         if let Some(step) = self.prove_out(fence, best, since) {
@@ -254,16 +255,6 @@ impl Look<'_> {
             let text = format!("the old primary is fenced ({out}){has}; promoting {name}");
             self.grant(fence, name, loss, None, text)
         })
-    }
-
-    /// The candidate that people are asked about: one at a time, or each question would strike the one
-    /// before. The best, unless another has been asked about and still is a candidate.
-    fn subject(&self, fence: &Fence, candidates: &[Candidate<'_>]) -> Option<usize> {
-        let approval = self.approval(fence);
-        let asked = approval.and_then(|approval| {
-            candidates.iter().position(|candidate| candidate.spec.name == approval.candidate)
-        });
-        asked.or((!candidates.is_empty()).then_some(0))
     }
 
     pub(super) fn approval(&self, fence: &Fence) -> Option<&Approval> {

@@ -3,8 +3,11 @@
 use super::{Action, Look};
 use crate::command::{Command, RoleCommand};
 use crate::id::{Epoch, InstanceName};
+use crate::reason::Reason;
 use crate::role::DataIdentity;
-use crate::spec::Engine;
+use crate::role::lineage::Extent;
+use crate::spec::{Engine, OnViolation};
+use crate::state::version::EVIDENCE_LEVEL;
 
 impl Look<'_> {
     /// The first primary: the instance that is out of recovery; else the one that is furthest, and of those
@@ -41,13 +44,20 @@ impl Look<'_> {
         if let Some(action) = self.fence_former() {
             return action;
         }
+        // N15: among servers whose positions are unknown, the last primary in the log is the best guess.
+        let granted = self.view.state.operations_of(self.name).filter_map(|(_, it)| it.to.as_ref());
+        let last_primary = granted.last().filter(|_| {
+            let mut positions = reported.iter().filter_map(|(_, data)| data.as_ref()?.position);
+            self.engine() == Engine::Driver && positions.any(|it| Extent::of(it) == Extent::Unknown)
+        });
         let electable = reported
             .iter()
             .filter(|(declared, data)| declared.electable() && data.is_some())
             .max_by_key(|(declared, data)| {
                 let data = data.as_ref();
                 let at = data.map(|data| (data.out_of_recovery, data.epoch, data.position));
-                (at, declared.priority, std::cmp::Reverse(&declared.name))
+                let was_primary = last_primary == Some(&declared.name);
+                (at, was_primary, declared.priority, std::cmp::Reverse(&declared.name))
             });
         let Some((declared, data)) = electable else {
             return Action::Wait("no first primary yet: no instance has a database".to_owned());
@@ -61,10 +71,18 @@ impl Look<'_> {
             let why = format!("the position of {} is unknown", which.name);
             return Action::Wait(format!("no first primary yet: {why}"));
         }
+        let doubt = self.role.why_incomparable(self.spec, &declared.name);
+        if let Some(wait) = doubt.as_ref().and_then(|why| self.cannot_request_approval(why)) {
+            return wait;
+        }
         let text = format!(
             "all agents have reported; choosing the first primary: {}",
             match self.engine() {
                 Engine::Postgres => describe(&declared.name, data.as_ref()),
+                Engine::Driver if doubt.is_some() => format!(
+                    "{}, provisionally, because the servers' data cannot be compared",
+                    declared.name
+                ),
                 Engine::Driver if self.role.epoch != Epoch::NONE => format!(
                     "{}, with no bound for the loss of a former primary's writes",
                     declared.name
@@ -87,6 +105,19 @@ impl Look<'_> {
                 standbys.join(", ")
             ),
         }
+    }
+
+    /// N16: the wait that takes the place of an approval request, if there can be none.
+    fn cannot_request_approval(&self, why: &Reason) -> Option<Action> {
+        let remedy = match self.spec.policy.loss_bound.on_violation {
+            OnViolation::Accept => return None,
+            OnViolation::Ask if self.view.state.level() >= EVIDENCE_LEVEL => return None,
+            OnViolation::Ask => "upgrade all coordinators to get an approval request",
+            OnViolation::Refuse => {
+                "set loss_bound.on_violation = \"ask\" to get an approval request"
+            }
+        };
+        Some(Action::Wait(format!("no first primary yet: {why}; {remedy}")))
     }
 }
 

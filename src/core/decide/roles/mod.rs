@@ -53,6 +53,7 @@ mod rpo;
 mod sets;
 mod staged;
 mod standbys;
+mod subject;
 #[cfg(test)]
 mod tests;
 mod timelines;
@@ -174,7 +175,7 @@ struct Memory {
     ends: witnesses::Ends,
     /// When it first saw the newest call of the fence hook running, or ended.
     call: Option<((Revision, bool), Reading)>,
-    /// Since when the candidate of a question before the fence is not heard.
+    /// Since when the candidate of the open approval request is unavailable.
     candidate_away: Option<Reading>,
     /// Since when the primary is well again, after a failover was denied during a freeze.
     well: Option<Reading>,

@@ -156,6 +156,7 @@ impl Evidence<'_> {
             ConditionKind::ArchiveUnreadable => reason!(next_repair_repository),
             ConditionKind::ArchiveForeign => reason!(next_stop_foreign_writer),
             ConditionKind::BackupDamaged => reason!(next_replace_damaged, service = self.spec.name),
+            ConditionKind::DiscardedData => reason!(next_read_discarded),
             ConditionKind::CertificateExpires => reason!(next_renew_certificate),
             _ => Reason::NONE,
         }

@@ -3,19 +3,25 @@
 
 use super::judge::Case;
 use super::row::{Fence, ServiceRole};
-use super::{holder_or_cluster, load, no_fence, rule, same_epoch};
+use super::{fence, first, holder_or_cluster, load, no_fence, rule, same_epoch};
 use crate::command::{Command, WorkCommand};
 use crate::id::{Epoch, InstanceName, ServiceName};
+use crate::limits::MAX_TEXT_BYTES;
+use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
-use crate::role::lineage::{Branch, HistoryName};
-use crate::role::{Position, WorkKind};
+use crate::role::lineage::{Branch, Extent, HistoryName};
+use crate::role::{FenceKind, WorkKind};
 use crate::spec::{Engine, ServiceSpec, Settings};
 use crate::state::annex;
+use crate::state::describe::clipped;
 use crate::state::journal::Draft;
 use crate::state::tables::Tables;
-use crate::state::version::ENGINES_LEVEL;
+use crate::state::version::{ENGINES_LEVEL, EVIDENCE_LEVEL};
+
+/// The verdict of the failover that N16 opens.
+const POSITIONS_UNKNOWN: &str = "PositionsUnknown";
 
 impl ServiceRole {
     /// The engine that the agents run. Earlier releases let PostgreSQL run under `engine = "exec"`, so only
@@ -28,6 +34,24 @@ impl ServiceRole {
             declared => declared,
         }
     }
+
+    /// N16: why a first grant to `candidate` could discard newer data: another server has data, and one of the
+    /// two positions is unknown.
+    pub fn why_incomparable(&self, spec: &ServiceSpec, candidate: &InstanceName) -> Option<Reason> {
+        let own = self.instances.get(candidate)?.data?;
+        let is_compared = spec.engine == Engine::Driver && !own.out_of_recovery;
+        if !is_compared || leaves_out(Mutant::UnknownFirstAsks) {
+            return None;
+        }
+        let extents = self.instances.iter().filter_map(|(name, row)| {
+            Some((name, Extent::of(row.data?.position?))).filter(|it| it.1 != Extent::Empty)
+        });
+        let with_data: Vec<_> = extents.collect();
+        let unknown = with_data.iter().filter(|(_, extent)| *extent == Extent::Unknown);
+        let instances: Vec<_> = unknown.map(|(name, _)| name.as_str()).collect();
+        (with_data.len() > 1 && !instances.is_empty())
+            .then(|| reason!(positions_incomparable, instances))
+    }
 }
 
 impl Case<'_> {
@@ -38,12 +62,37 @@ impl Case<'_> {
     /// Why no loss bound excuses the candidate: it is empty (N8), or a switchover would lose writes (N12).
     pub(crate) fn needs_approval(&self, fence: &Fence, candidate: &InstanceName) -> Option<Reason> {
         let own = fence.receipts.get(candidate).filter(|_| self.engine() == Engine::Driver)?;
-        if own.position == Some(Position::default()) {
+        if own.position.map(Extent::of) == Some(Extent::Empty) && !leaves_out(Mutant::EmptyAsks) {
             return Some(reason!(empty_would_wipe, candidate));
         }
-        let loses = fence.kind.is_planned() && !self.holds_resign(fence, own);
+        let loses = fence.kind.is_planned()
+            && !self.holds_resign(fence, own)
+            && !leaves_out(Mutant::SwitchoverHoldsEnd);
         loses.then(|| reason!(switchover_would_lose, candidate))
     }
+}
+
+/// The first grant. N16: if the servers' data cannot be compared, the same entry opens a failover, so that
+/// `candidate` is never told to lead under this grant. That failover has no loss bound, and therefore needs an
+/// approval unless the policy accepts any loss. An operator can also choose another candidate in it.
+pub(super) fn grant_first(
+    draft: &mut Draft<'_>,
+    name: &ServiceName,
+    candidate: InstanceName,
+) -> Result<Reply, Rejection> {
+    let (service, role) = load(draft, name)?;
+    let is_first = draft.level() >= EVIDENCE_LEVEL && role.holder.is_none();
+    let Some(why) = role.why_incomparable(&service.spec, &candidate).filter(|_| is_first) else {
+        return first::grant(draft, name, candidate);
+    };
+    fence::not_paused(draft, &role)?;
+    let reply = first::grant(draft, name, candidate)?;
+    if matches!(reply, Reply::Granted { .. }) {
+        let kind = FenceKind::Failover { verdict: POSITIONS_UNKNOWN.to_owned(), to: None };
+        let (epoch, why) = (draft.epoch(), clipped(why, MAX_TEXT_BYTES));
+        fence::open(draft, name, kind, epoch, why)?;
+    }
+    Ok(reply)
 }
 
 /// N3: records the position for which `candidate` gets this entry's grant.

@@ -286,7 +286,7 @@ impl<'a> Case<'a> {
             return Ok(CompleteProof::HoldsResign);
         }
         // N4.
-        let is_durable = self.engine() != Engine::Driver;
+        let is_durable = self.engine() != Engine::Driver || leaves_out(Mutant::HolderCompetes);
         if is_durable
             && self.role.holder.as_ref() == Some(candidate)
             && matches!(own.proof, Proof::Stopped | Proof::Resigned)

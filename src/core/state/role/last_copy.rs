@@ -112,7 +112,7 @@ pub(super) fn open(
     Ok(Reply::Done { revision: draft.revision })
 }
 
-fn without_request(draft: &Draft<'_>, mut row: Operation) -> Operation {
+pub(super) fn without_request(draft: &Draft<'_>, mut row: Operation) -> Operation {
     row.approval = None;
     if row.phase == Phase::Approval && row.history.len() < MAX_PHASES {
         enter(draft, &mut row, Phase::Fence);

@@ -183,7 +183,8 @@ impl Case<'_> {
         let receipts = self.role.fence.as_ref().map(|fence| &fence.receipts);
         let stood = receipts.and_then(|receipts| receipts.get(&last.instance));
         // N5: the position after a restart is not where the holder has stopped.
-        let least = if self.engine() == Engine::Driver { Proof::Resigned } else { Proof::Stopped };
+        let is_volatile = self.engine() == Engine::Driver && !leaves_out(Mutant::EndByResignation);
+        let least = if is_volatile { Proof::Resigned } else { Proof::Stopped };
         let stood = stood.filter(|it| it.proof >= least).and_then(|it| it.position);
         Loss {
             ms: newest.zip(end).map(|(mark, end)| millis(end.since(mark.sampled))),

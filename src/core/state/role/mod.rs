@@ -42,6 +42,7 @@ pub mod owed;
 pub mod plan;
 pub mod question;
 mod receipt;
+mod redirect;
 pub(crate) mod relays;
 mod replace;
 pub mod row;
@@ -88,7 +89,7 @@ pub(super) fn run(
             Ok(reply)
         }
         RoleCommand::TakeOver { step } => outside::run(draft, name, *step),
-        RoleCommand::GrantFirst { candidate } => first::grant(draft, name, candidate),
+        RoleCommand::GrantFirst { candidate } => engines::grant_first(draft, name, candidate),
         RoleCommand::FenceFormer { reason } => former::open(draft, name, reason),
         RoleCommand::OutwaitFormer { fence, standbys, waited_ms } => {
             former::outwait(draft, name, fence, (standbys, waited_ms))
@@ -101,6 +102,11 @@ pub(super) fn run(
             if last_copy::is_asked_for(draft, name, &kind) =>
         {
             last_copy::open(draft, name, kind, seen, reason)
+        }
+        RoleCommand::OpenFence { kind, seen, reason }
+            if redirect::is_asked_for(draft, name, &kind) =>
+        {
+            redirect::run(draft, name, kind, seen, &reason)
         }
         RoleCommand::OpenFence { kind, seen, reason } => {
             fence::open(draft, name, kind, seen, reason)

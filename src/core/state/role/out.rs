@@ -140,7 +140,7 @@ impl Case<'_> {
     }
 
     /// When the hold ends on the holder's clock, if no further renewal is committed.
-    pub(in crate::state) fn hold_end(&self) -> Option<HolderInstant> {
+    pub(crate) fn hold_end(&self) -> Option<HolderInstant> {
         self.lapsed_hold().or_else(|| {
             Some(self.last()?.report.sent.plus(Rules::LAW.short(self.hold_limit_ms().ok()?)))
         })

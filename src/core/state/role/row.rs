@@ -264,11 +264,10 @@ impl Operation {
         let (to, is_asked) = (self.to.as_ref()?, self.kind.is_planned() || !self.is_automatic());
         let was_promoted = self.history.iter().any(|(phase, ..)| *phase == Phase::Repair);
         let is_last_copy = self.approval.as_ref().is_some_and(Approval::is_about_last_copy);
+        let is_back = self.from.as_ref() == Some(to) && self.kind.wanted() != Some(to);
         match self.kind.wanted().filter(|wanted| is_asked && *wanted != to) {
             Some(wanted) => Some(reason!(missed_wanted, wanted, to)),
-            None if is_asked && self.from.as_ref() == Some(to) && !is_last_copy => {
-                Some(reason!(missed_back_to_old, to))
-            }
+            None if is_asked && is_back && !is_last_copy => Some(reason!(missed_back_to_old, to)),
             None => {
                 (self.phase.is_over() && !was_promoted).then(|| reason!(missed_not_promoted, to))
             }

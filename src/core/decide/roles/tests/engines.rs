@@ -1,6 +1,8 @@
 //! Programs, and databases behind drivers (protocol.md N): the real agents, leader and log over fake servers.
 
 mod host;
+mod mutants;
+mod requests;
 
 use proptest::prelude::*;
 use regent_formats::Format;
@@ -36,9 +38,13 @@ fn declared(engine: Engine) -> ServiceSpec {
 impl Rig {
     /// With `a` as primary.
     fn new(spec: ServiceSpec) -> Self {
+        Self::at_level(spec, ENGINES_LEVEL)
+    }
+
+    fn at_level(spec: ServiceSpec, level: u32) -> Self {
         let hosts =
             [("a", 1), ("b", 2), ("c", 3)].map(|(who, disk)| Host::new(who, disk, spec.engine));
-        let bench = Bench::declared(spec, ENGINES_LEVEL);
+        let bench = Bench::declared(spec, level);
         let mut rig =
             Self { bench, hosts, acked: Default::default(), lost_count: 0, starves: false };
         rig.run(2_000);
@@ -183,6 +189,17 @@ fn a_primary_that_restarts_empty_or_old_waits_for_slow_standbys_and_kills_none()
 }
 
 #[test]
+fn the_snapshot_of_a_restarted_primary_hides_no_lost_bytes() {
+    let mut rig = Rig::new(declared(Engine::Driver));
+    rig.save(0);
+    rig.starves = true;
+    rig.run(6_000);
+    rig.crash(0);
+    rig.until(Rig::asks);
+    assert!(rig.bench.asked().loss.bytes.is_none_or(|it| it > 100), "{:?}", rig.bench.asked());
+}
+
+#[test]
 fn a_candidate_that_restarts_between_its_receipt_and_its_grant_is_not_promoted() {
     let mut rig = Rig::new(declared(Engine::Driver));
     rig.crash(0);
@@ -259,6 +276,18 @@ fn a_program_whose_start_outlasts_its_lease_does_not_run_beside_its_successor() 
     rig.hosts[0].slow_until = rig.bench.now + 3_501;
     rig.run(5_000);
     assert_eq!(rig.writer(), Some(1));
+}
+
+#[test]
+fn a_program_that_has_not_confirmed_its_grant_does_not_start() {
+    let mut rig = Rig::new(declared(Engine::Exec));
+    rig.crash(0);
+    rig.until(|it| it.bench.holder() == "b");
+    // It hears of the grant, and is cut off before its next renewal.
+    rig.tick();
+    rig.hosts[1].cut_until = u64::MAX;
+    rig.run(500);
+    assert!(!rig.hosts[1].writes());
 }
 
 #[test]

@@ -59,7 +59,8 @@ pub struct Host {
 impl Data {
     fn holding(&self) -> Holding {
         let end = Lsn(self.writes.len() as u64);
-        self.history.map_or(Holding::Empty, |it| Holding::At(HistoryName(it), end))
+        let unplaced = if self.writes.is_empty() { Holding::Empty } else { Holding::Unplaced };
+        self.history.map_or(unplaced, |it| Holding::At(HistoryName(it), end))
     }
 }
 

@@ -1,0 +1,58 @@
+//! Whether the data that a standby must discard can hold a lost write (protocol.md N17).
+//!
+//! After a restart from an append-only file a server has no position, so its data is always discarded. Usually
+//! the primary has all of that data. The agent knows this from what it did before the restart. Without that
+//! knowledge the answer is no, and the driver keeps its copy until an operator deletes it.
+
+use std::path::{Path, PathBuf};
+
+use parking_lot::Mutex;
+use regent_core::id::Epoch;
+use regent_core::role::Position;
+use regent_core::role::lineage::Lineage;
+
+/// In `state_dir`. It needs no fsync, because a lost or outdated epoch only keeps one more copy.
+const FILE: &str = "followed";
+
+pub(super) struct Redundancy {
+    path: PathBuf,
+    /// The text of the last epoch whose primary this server has followed. Data that this primary lacks was
+    /// copied then.
+    followed: Mutex<String>,
+    /// The end of this server's writes, from its resignation until its data can change again.
+    resigned: Mutex<Option<Position>>,
+}
+
+impl Redundancy {
+    pub fn open(state_dir: &Path) -> Self {
+        let path = state_dir.join(FILE);
+        let followed = Mutex::new(std::fs::read_to_string(&path).unwrap_or_default());
+        Self { path, followed, resigned: Mutex::default() }
+    }
+
+    /// Whether the primary of `epoch`, or an earlier copy, has all data of this server.
+    pub fn holds(&self, lineage: &Lineage, epoch: Epoch) -> bool {
+        *self.followed.lock() == line(epoch)
+            || self.resigned.lock().is_some_and(|end| !lineage.diverges(end, epoch))
+    }
+
+    pub fn set_resigned(&self, end: Option<Position>) {
+        *self.resigned.lock() = end;
+    }
+
+    pub async fn followed(&self, epoch: Epoch) {
+        let (path, text) = (self.path.clone(), line(epoch));
+        if std::mem::replace(&mut *self.followed.lock(), text.clone()) == text {
+            return;
+        }
+        let written = regent_tasks::spawn_blocking(move || std::fs::write(path, text)).await;
+        if let Ok(Err(error)) = written {
+            tracing::warn!(%error, "cannot record the followed epoch; a restart may keep a needless copy");
+        }
+    }
+}
+
+/// The newline keeps a torn write from reading as another epoch.
+fn line(epoch: Epoch) -> String {
+    format!("{epoch}\n")
+}

@@ -1,0 +1,164 @@
+//! The table of candidates in an approval request. An approver decides by it, so it must never call unknown
+//! data equal, nor promise a fetch that cannot happen.
+
+use std::cmp::Ordering;
+
+use regent_core::decide::roles::verdict::SILENT_AFTER;
+use regent_core::role::Position;
+use regent_core::role::lineage::Extent;
+use regent_rpc::convert::role::position_in;
+use regent_rpc::pb::v1;
+
+use super::table::Table;
+use super::text;
+
+/// What the positions of a service describe.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Data {
+    Wal,
+    /// The WAL of quarantined instances. Their agents may not know its epoch, so the timeline orders it.
+    LastCopies,
+    /// The data behind a driver, which no instance can fetch.
+    Volatile,
+    /// A program has none.
+    Nothing,
+}
+
+/// Each instance, and why it is the candidate or is not. `old` is the old primary, which is listed only while
+/// it reports; `None`: the request is about last copies.
+pub(super) fn table(seen: &v1::ExplainResponse, old: Option<&str>, chosen: &str) -> Table {
+    let position = |name: &str| position_of(seen, name);
+    let mut positions = seen.instances.iter().filter_map(|one| position(&one.instance));
+    let data = if seen.instances.iter().filter_map(observation).any(|it| it.has_no_data) {
+        Data::Nothing
+    } else if positions.any(|it| it.timeline == 0) {
+        Data::Volatile
+    } else if old.is_none() {
+        Data::LastCopies
+    } else {
+        Data::Wal
+    };
+    let is_wal = matches!(data, Data::Wal | Data::LastCopies);
+    let heading = if is_wal { "wal" } else { "position" };
+    let mut table = Table::new(["instance", "where", heading, "as candidate"]).fitted();
+    for one in &seen.instances {
+        let (name, own) = (one.instance.as_str(), position(&one.instance));
+        let is_old = old == Some(name);
+        let is_heard = one
+            .fact
+            .as_ref()
+            .is_some_and(|it| it.lost_ms.is_none() && it.age_ms <= SILENT_AFTER.as_ms());
+        let compared = || compare(data, own, position(chosen), is_old);
+        let is_empty = data == Data::Volatile && own.map(Extent::of) == Some(Extent::Empty);
+        let why = match &one.row {
+            _ if name == chosen && !is_heard => "chosen, but does not report now".to_owned(),
+            _ if name == chosen && is_empty => "chosen, but is EMPTY".to_owned(),
+            _ if name == chosen => "chosen".to_owned(),
+            _ if is_old && !is_heard => continue,
+            _ if !is_heard => "does not report".to_owned(),
+            Some(row) if !row.quarantined.is_empty() => "quarantined".to_owned(),
+            _ if one.priority == 0 => format!("priority 0; {}", compared()),
+            _ => compared().to_owned(),
+        };
+        let why = if is_old { format!("old primary; {why}") } else { why };
+        let shown = own.filter(|_| data != Data::Nothing).map(end_text).unwrap_or_default();
+        table.row([one.instance.clone(), text::locality(&one.locality), shown, why]);
+    }
+    table
+}
+
+/// The end of a position. Only PostgreSQL has timelines, and only other engines have data without a position.
+pub(super) fn end_text(position: Position) -> String {
+    match Extent::of(position) {
+        Extent::Empty => "no data".to_owned(),
+        Extent::Unknown if position.timeline == 0 => "unknown".to_owned(),
+        _ => position.end.to_string(),
+    }
+}
+
+fn observation(one: &v1::InstanceView) -> Option<&v1::Observation> {
+    one.fact.as_ref()?.observation.as_ref()
+}
+
+/// The grant is judged by the receipt, so that goes before the last report.
+fn position_of(seen: &v1::ExplainResponse, name: &str) -> Option<Position> {
+    let mut receipts = seen.role.iter().flat_map(|it| &it.fence).flat_map(|it| &it.receipts);
+    let proven =
+        receipts.find(|it| it.instance == name).and_then(|it| it.receipt.as_ref()?.position);
+    let reported = || observation(seen.instances.iter().find(|it| it.instance == name)?)?.position;
+    proven.or_else(reported).map(position_in)
+}
+
+/// How the data of another instance relates to that of the chosen one.
+fn compare(
+    data: Data,
+    own: Option<Position>,
+    chosen: Option<Position>,
+    is_old: bool,
+) -> &'static str {
+    use Ordering::{Equal, Greater, Less};
+    let (own, chosen) = match (own, chosen) {
+        _ if data == Data::Nothing => return "comes later by region, priority or name",
+        (None, _) => return "has not reported a position yet, and may have more data",
+        (_, None) => return "cannot be compared: the chosen one reports no position",
+        (Some(own), Some(chosen)) => (own, chosen),
+    };
+    if data == Data::Volatile {
+        let order = match (Extent::of(own), Extent::of(chosen)) {
+            (Extent::Empty, _) => return "is empty",
+            (_, Extent::Empty) => Greater,
+            (Extent::Known(own), Extent::Known(chosen)) => own.cmp(&chosen),
+            _ => return "cannot be compared, and may have more data",
+        };
+        return match order {
+            Greater => "has more data, which the promotion discards",
+            Less => "has older data",
+            Equal => "has the same data",
+        };
+    }
+    let order = match data {
+        Data::LastCopies => (own.timeline, own.end).cmp(&(chosen.timeline, chosen.end)),
+        _ => (own.epoch, own.end, own.timeline).cmp(&(chosen.epoch, chosen.end, chosen.timeline)),
+    };
+    match order {
+        Greater if is_old || data == Data::LastCopies => "has more WAL, which a rewind discards",
+        Greater => "has more WAL, which is lost unless the chosen one can fetch it",
+        Less => "has less WAL",
+        Equal if is_old => "has the same WAL",
+        Equal => "has the same WAL, and comes later by region, priority or name",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The rows of `a`, the old primary, of `b`, the candidate, and of `c`, from (epoch, end, timeline).
+    fn rows(positions: [(u64, u64, u32); 3]) -> String {
+        let view = |(name, (revision, end, timeline)): (&str, (u64, u64, u32))| {
+            let epoch = Some(v1::Epoch { incarnation: revision.min(1), revision });
+            let position = Some(v1::Position { epoch, end, timeline });
+            let observation = Some(v1::Observation { position, ..Default::default() });
+            let fact = Some(v1::Fact { observation, ..Default::default() });
+            v1::InstanceView { instance: name.into(), priority: 1, fact, ..Default::default() }
+        };
+        let instances = ["a", "b", "c"].into_iter().zip(positions).map(view).collect();
+        let seen = v1::ExplainResponse { instances, ..Default::default() };
+        table(&seen, Some("a"), "b").to_string()
+    }
+
+    #[test]
+    fn the_table_claims_no_fetch_and_no_equality_that_the_positions_do_not_show() {
+        for (positions, wanted, unwanted) in [
+            ([(7, 90, 0), (5, 10, 0), (7, 80, 0)], "old primary; has more data", "fetch"),
+            ([(0, 1, 0); 3], "unknown", "same"),
+            ([(0, 1, 0), (0, 0, 0), (0, 0, 0)], "chosen, but is EMPTY", "0/"),
+            ([(7, 90, 0), (7, 10, 0), (5, 10, 0)], "has older data", "same"),
+            ([(7, 90, 2), (7, 10, 2), (5, 10, 1)], "which a rewind discards", "same"),
+            ([(7, 5, 2), (7, 10, 2), (7, 20, 2)], "unless the chosen one can fetch", "first"),
+        ] {
+            let text = rows(positions);
+            assert!(text.contains(wanted) && !text.contains(unwanted), "{text}");
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! Which candidate an approval request proposes, and when another candidate replaces it (protocol.md H10, N15).
+//!
+//! A new request starts without votes, so the request must not alternate between candidates. It therefore
+//! moves only to a candidate with strictly more data, to the one that an operator names, or away from one that
+//! has been unavailable for a while.
+
+use super::Look;
+use super::abroad::CANDIDATE_AWAY;
+use super::candidates::Candidate;
+use crate::id::{Epoch, InstanceName};
+use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
+use crate::role::lineage::Extent;
+use crate::role::{Lsn, Position};
+use crate::spec::{Engine, InstanceSpec};
+use crate::state::role::judge::Case;
+use crate::state::role::row::{Approval, Fence};
+use crate::time::Micros;
+
+/// How much data an instance probably has, the least first. It only orders candidates: no proof and no loss
+/// bound depends on it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum DataRank {
+    Empty,
+    /// The position is unknown, and this leader has not seen an earlier one.
+    Unseen,
+    /// A position that is too old for the loss bound, or the last one seen before it became unknown.
+    Reached {
+        epoch: Epoch,
+        end: Lsn,
+        is_known: bool,
+    },
+    /// The position is unknown, but this instance was the last to accept writes.
+    LastPrimary,
+    /// A position that no guess outranks. Every position of PostgreSQL is one.
+    Current {
+        epoch: Epoch,
+        end: Lsn,
+    },
+}
+
+impl DataRank {
+    /// Whether there is evidence that this is more data than `other`.
+    pub(super) fn exceeds(self, other: Self) -> bool {
+        // A new leader has not seen the earlier position for which its predecessor chose `other`.
+        let is_incomparable =
+            other == Self::Unseen && matches!(self, Self::Reached { is_known: true, .. });
+        self > other && !is_incomparable
+    }
+}
+
+impl Look<'_> {
+    /// The rank of an instance that reports `position`.
+    pub(super) fn data_rank(&self, name: &InstanceName, position: Position) -> DataRank {
+        let Position { epoch, end, .. } = position;
+        let is_ranked = self.engine() == Engine::Driver && !leaves_out(Mutant::UnknownByLastSeen);
+        let Some(case) = is_ranked.then(|| self.case(None)).flatten() else {
+            return DataRank::Current { epoch, end };
+        };
+        let is_recent = |ms| ms <= case.policy.loss_bound.max_ms;
+        match Extent::of(position) {
+            Extent::Empty => DataRank::Empty,
+            Extent::Known(_) if case.likely_ms_of(&position).is_some_and(is_recent) => {
+                DataRank::Current { epoch, end }
+            }
+            Extent::Known(_) => DataRank::Reached { epoch, end, is_known: true },
+            Extent::Unknown if last_writer(&case) == Some(name) => DataRank::LastPrimary,
+            Extent::Unknown => match self.view.facts.last_known_position(self.name, name) {
+                Some(at) => DataRank::Reached { epoch: at.epoch, end: at.end, is_known: false },
+                None => DataRank::Unseen,
+            },
+        }
+    }
+
+    /// Notes since when the candidate of the open request cannot be promoted, for example during a restart.
+    pub(super) fn note_subject(&mut self, fence: &Fence) {
+        let is_away = self.approval(fence).is_some_and(|asked| {
+            fence.receipts.get(&asked.candidate).is_none_or(|it| it.position.is_none())
+                || !self.can_write(&asked.candidate)
+        });
+        let since = self.memory.candidate_away.unwrap_or(self.view.now);
+        self.memory.candidate_away = is_away.then_some(since);
+    }
+
+    /// The index of the candidate to request approval for. `since` is how long this leader has known the fence.
+    /// `None`: there is no candidate, or it is too early to choose one.
+    ///
+    /// With PostgreSQL, the first candidate has already tried to fetch the WAL that it lacks.
+    pub(super) fn subject(
+        &self,
+        fence: &Fence,
+        candidates: &[Candidate<'_>],
+        since: Micros,
+    ) -> Option<usize> {
+        let asked = self.approval(fence);
+        let name = |at: usize| &candidates[at].spec.name;
+        let is_asked = |at: &usize| asked.is_some_and(|it| it.candidate == *name(*at));
+        let is_usable = |at: &usize| is_asked(at) || !self.is_barred(name(*at));
+        let all = 0..candidates.len();
+        let named = all.clone().filter(|at| self.is_named(fence, candidates[*at].spec));
+        let named: Vec<_> = named.filter(is_usable).collect();
+        let away = self.memory.candidate_away.map(|at| self.view.now.since(at));
+        if named.is_empty() && away.is_some_and(|it| it < CANDIDATE_AWAY) {
+            return None;
+        }
+        let eligible = if named.is_empty() { all.collect() } else { named };
+        let present = eligible.iter().copied().find(is_asked).or(eligible.first().copied())?;
+        if leaves_out(Mutant::BetterCandidateReplaces) {
+            return Some(present);
+        }
+        let rank = |at: usize| self.data_rank(name(at), candidates[at].position);
+        let better: Vec<_> = eligible
+            .into_iter()
+            .filter(|at| is_usable(at) && rank(*at).exceeds(rank(present)))
+            .filter(|at| !asked.is_some_and(|it| self.denial_binds(it, name(*at))))
+            .collect();
+        let reachable = better.iter().copied().filter(|at| self.is_fresh(name(*at)));
+        // Of equal ranks `max_by_key` returns the last, and the preferred candidate comes first.
+        match reachable.rev().max_by_key(|at| rank(*at)) {
+            Some(best) => Some(best),
+            // A new leader may not have heard the better one yet.
+            None if !better.is_empty() && since < CANDIDATE_AWAY => None,
+            None => Some(present),
+        }
+    }
+
+    /// Whether an operator has asked for this instance, or for its region.
+    fn is_named(&self, fence: &Fence, one: &InstanceSpec) -> bool {
+        let annex = self.view.state.annexes().get(self.name);
+        !self.is_automatic(fence)
+            && match annex.and_then(|it| it.region_of(fence.operation)) {
+                Some(region) => one.locality.region == region,
+                None => fence.kind.wanted() == Some(&one.name),
+            }
+    }
+
+    pub(super) fn is_automatic(&self, fence: &Fence) -> bool {
+        let row = self.view.state.operations().get(&(self.name.clone(), fence.operation));
+        row.is_some_and(|row| row.is_automatic())
+    }
+
+    /// H3: a denial keeps the policy from leaving the region when the hold ends. A new request would lift that.
+    fn denial_binds(&self, asked: &Approval, other: &InstanceName) -> bool {
+        asked.is_denied()
+            && self.role.holder.as_ref().is_some_and(|holder| !self.spec.is_near(holder, other))
+            && self.case(None).is_some_and(|case| case.hold_end().is_some())
+    }
+
+    /// Why a request no longer describes its candidate. A restart can change the data behind a driver.
+    pub(super) fn data_changed(&self, asked: &Approval) -> Option<Reason> {
+        let case = self.case(None).filter(|_| self.engine() == Engine::Driver)?;
+        let (shown, held) = (asked.terms.as_ref()?.least?, case.holds(&asked.candidate)?);
+        let has_changed = match (Extent::of(shown), Extent::of(held)) {
+            // A request from before the fence shows a position that could still advance.
+            (Extent::Known(_), Extent::Known(_)) => !held.covers(&shown),
+            _ => held != shown,
+        };
+        (has_changed && !leaves_out(Mutant::ChangedDataReplaces))
+            .then(|| reason!(candidate_data_changed, candidate = asked.candidate))
+    }
+
+    /// Adds to the reason for a request that its candidate is empty, or why it was chosen without a position.
+    pub(super) fn with_data_doubt(
+        &self,
+        why: &Reason,
+        candidate: &InstanceName,
+        holds: Option<Position>,
+    ) -> Reason {
+        let doubt = match holds.map(|it| self.data_rank(candidate, it)) {
+            // Under a fence, the missing proof says so already.
+            Some(DataRank::Empty) if self.role.fence.is_none() => {
+                reason!(empty_would_wipe, candidate)
+            }
+            Some(DataRank::LastPrimary) => reason!(position_unknown_was_primary, candidate),
+            Some(DataRank::Reached { end, is_known: false, .. }) => {
+                reason!(position_unknown_was_seen, candidate, end)
+            }
+            Some(DataRank::Unseen) => reason!(position_unknown_never_seen, candidate),
+            _ => return why.clone(),
+        };
+        reason!(several, reasons = vec![doubt, why.clone()])
+    }
+}
+
+/// The last primary that let clients in, if the log still knows it.
+fn last_writer<'a>(case: &Case<'a>) -> Option<&'a InstanceName> {
+    if !case.has_never_opened {
+        return case.role.holder.as_ref();
+    }
+    let earlier = case.owed.into_iter().flat_map(|owed| owed.before.iter().rev());
+    case.last().into_iter().chain(earlier).find(|it| !it.marks.is_empty()).map(|it| &it.instance)
+}

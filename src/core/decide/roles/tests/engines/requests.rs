@@ -1,0 +1,244 @@
+//! The candidate of an approval request when servers return in the wrong order, or without a position
+//! (protocol.md H10, N15, N16).
+
+use super::super::abroad::refusal;
+use super::super::bench::*;
+use super::{Rig, declared};
+use crate::authz::{Principal, Role};
+use crate::command::{ClusterCommand, Command, RoleCommand};
+use crate::id::Incarnation;
+use crate::role::FenceKind;
+use crate::spec::{Engine, Mode, OnViolation, Policy};
+use crate::state::role::question::Say;
+use crate::state::version::{ENGINES_LEVEL, EVIDENCE_LEVEL};
+
+/// The file from which a server restarts.
+#[derive(Clone, Copy, PartialEq)]
+enum Disk {
+    Snapshot,
+    AppendOnly,
+}
+
+impl Rig {
+    fn with(change: impl FnOnce(&mut Policy)) -> Self {
+        let mut spec = declared(Engine::Driver);
+        change(&mut spec.policy);
+        Self::at_level(spec, EVIDENCE_LEVEL)
+    }
+
+    fn power_off(&mut self, at: usize, disk: Disk) {
+        self.save(at);
+        self.hosts[at].snapshot.history.take_if(|_| disk == Disk::AppendOnly);
+        self.hosts[at].cut_until = u64::MAX;
+        self.crash(at);
+    }
+
+    fn power_on(&mut self, at: usize, then_ms: u64) {
+        self.hosts[at].cut_until = 0;
+        self.run(then_ms);
+    }
+
+    /// `a` and `c` fail. Their snapshots are beyond the loss bound by then.
+    fn lose_the_rest(&mut self, disk: Disk) {
+        let older = self.hosts[0].server.clone().unwrap().data;
+        self.run(6_000);
+        for at in [0, 2] {
+            self.power_off(at, disk);
+            if disk == Disk::Snapshot {
+                self.hosts[at].snapshot = older.clone();
+            }
+        }
+        self.run(5_000);
+    }
+
+    /// `b` fails first, and `c` and the primary `a` later. Then `b` returns, and is proposed.
+    fn stale_one_returns(change: impl FnOnce(&mut Policy), disk: Disk) -> Self {
+        let mut rig = Self::with(change);
+        rig.power_off(1, disk);
+        rig.run(6_000);
+        rig.lose_the_rest(disk);
+        rig.power_on(1, 0);
+        rig.until(Self::asks);
+        assert_eq!(rig.proposed(), "b");
+        rig
+    }
+
+    fn proposed(&self) -> &str {
+        self.bench.asked().candidate.as_str()
+    }
+
+    fn approve(&mut self) {
+        assert_eq!(self.bench.vote("bob", Say::Yes), "");
+        self.until(|it| it.writer().is_some());
+        self.tick();
+    }
+
+    fn fail_over(&mut self, to: Option<&str>) -> String {
+        let kind = FenceKind::Failover { verdict: "operator".into(), to: to.map(name) };
+        let open =
+            RoleCommand::OpenFence { kind, seen: self.bench.role().epoch, reason: "so".into() };
+        let by = Principal::new(Role::Operator, "ann");
+        refusal(self.bench.apply_as(&by, Command::Role(service(), open)))
+    }
+
+    /// All servers restart from append-only files, and the coordinators from a backup.
+    fn restore(&mut self) {
+        (0..3).for_each(|at| self.power_off(at, Disk::AppendOnly));
+        let incarnation = Incarnation { counter: 2, id: 8 };
+        let (reason, hold_ms) = ("restore".into(), Some(0));
+        let restore = ClusterCommand::BeginIncarnation { incarnation, reason, hold_ms };
+        self.bench.apply(Command::Cluster(restore));
+        self.bench.facts.clear();
+        self.run(4_000);
+        (0..3).for_each(|at| self.power_on(at, 0));
+        self.run(12_000);
+    }
+}
+
+#[test]
+pub fn a_server_with_more_data_replaces_an_open_a_denied_and_a_granted_request() {
+    for (needed, say) in [(2, Say::Yes), (1, Say::No), (1, Say::Yes)] {
+        let mut rig = Rig::stale_one_returns(|it| it.approvals.needed = needed, Disk::Snapshot);
+        let first = rig.bench.asked().id;
+        // The leader sees the vote only together with the receipt of the better server.
+        rig.hosts[2].cut_until = 0;
+        while !rig.bench.role().fence.as_ref().unwrap().receipts.contains_key(&name("c")) {
+            rig.bench.now += TICK;
+            rig.hosts[1..].iter_mut().for_each(|it| it.tick(&mut rig.bench, Vec::new(), false));
+        }
+        assert_eq!(rig.bench.vote("cy", say), "");
+        rig.run(1_000);
+        assert_eq!((rig.writer(), rig.proposed()), (None, "c"), "{:#?}", rig.bench.lines);
+        assert!(rig.bench.terms().votes.is_empty() && rig.bench.asked().answer.is_none());
+        assert!(rig.bench.vote_on(first, "dan", Say::Yes).contains("the candidate is c now"));
+    }
+}
+
+#[test]
+fn a_request_survives_an_equal_server_a_restart_of_its_candidate_and_a_new_leader() {
+    for disk in [Disk::Snapshot, Disk::AppendOnly] {
+        let mut rig = Rig::stale_one_returns(|_| {}, disk);
+        rig.power_on(0, 2_000);
+        let asked = rig.bench.asked().clone();
+        assert_eq!(asked.candidate, name("a"));
+        rig.power_on(2, 2_000);
+        rig.crash(0);
+        rig.run(2_000);
+        rig.bench.facts.clear();
+        rig.bench.roles = Default::default();
+        rig.run(20_000);
+        assert_eq!(*rig.bench.asked(), asked, "{:#?}", rig.bench.lines);
+    }
+}
+
+#[test]
+fn a_server_with_more_data_replaces_a_request_from_before_the_fence() {
+    let mut spec = declared(Engine::Driver);
+    spec.instances[1..].iter_mut().for_each(|it| it.locality.region = "far".into());
+    let mut rig = Rig::at_level(spec, EVIDENCE_LEVEL);
+    rig.power_off(1, Disk::AppendOnly);
+    rig.lose_the_rest(Disk::AppendOnly);
+    for (at, proposed) in [(1, "b"), (2, "c")] {
+        rig.power_on(at, 5_000);
+        assert_eq!((rig.proposed(), &rig.bench.role().fence), (proposed, &None));
+    }
+}
+
+#[test]
+pub fn a_request_is_replaced_and_says_so_when_its_candidate_restarts_empty() {
+    let mut rig = Rig::stale_one_returns(|_| {}, Disk::Snapshot);
+    rig.hosts[1].snapshot = Default::default();
+    rig.crash(1);
+    rig.run(2_000);
+    assert!(rig.bench.asked().question.to_string().contains("b is empty"));
+}
+
+#[test]
+pub fn servers_without_a_position_rank_by_what_the_coordinators_saw_last() {
+    let mut rig = Rig::stale_one_returns(|_| {}, Disk::AppendOnly);
+    for (at, why) in
+        [(2, "c is unknown, but it was last seen"), (0, "a is unknown, but it was the")]
+    {
+        rig.power_on(at, 2_000);
+        let question = rig.bench.asked().question.to_string();
+        assert!(question.contains(why) && rig.writer().is_none(), "{question}");
+    }
+    rig.approve();
+    assert_eq!((rig.writer(), rig.lost_count), (Some(0), 0));
+}
+
+#[test]
+fn a_primary_without_a_position_outranks_only_a_standby_that_is_beyond_the_loss_bound() {
+    for (lag_ms, next) in [(0, 1), (6_000, 0)] {
+        let mut rig = Rig::with(|it| it.loss_bound.on_violation = OnViolation::Accept);
+        rig.starves = true;
+        rig.run(lag_ms);
+        rig.hosts[1..].iter_mut().for_each(|it| it.slow_until = rig.bench.now + 700);
+        rig.power_off(0, Disk::AppendOnly);
+        rig.power_on(0, 3_000);
+        assert_eq!(rig.writer(), Some(next), "{:#?}", rig.bench.lines);
+    }
+}
+
+#[test]
+fn an_operator_chooses_another_candidate_or_repeats_a_denied_request() {
+    let mut rig = Rig::stale_one_returns(|_| {}, Disk::AppendOnly);
+    [0, 2].into_iter().for_each(|at| rig.power_on(at, 2_000));
+    assert!(rig.fail_over(None).contains("under way"));
+    assert_eq!(rig.bench.vote("cy", Say::No), "");
+    for (to, proposed) in [(None, "a"), (Some("c"), "c"), (Some("a"), "a")] {
+        assert_eq!(rig.fail_over(to), "");
+        rig.run(6_000);
+        assert_eq!((rig.proposed(), &rig.bench.asked().answer), (proposed, &None));
+    }
+    rig.approve();
+    assert_eq!((rig.writer(), rig.bench.operation().miss()), (Some(0), None));
+}
+
+#[test]
+pub fn after_a_restore_of_the_coordinators_unknown_positions_need_an_approval() {
+    let mut rig = Rig::with(|_| {});
+    rig.plan(2);
+    rig.run(3_000);
+    rig.power_off(0, Disk::AppendOnly);
+    rig.run(3_000);
+    rig.restore();
+    assert_eq!((rig.writer(), rig.asks()), (None, true), "{:#?}", rig.bench.lines);
+    assert_eq!(rig.proposed(), "c");
+    rig.approve();
+    assert_eq!((rig.writer(), rig.lost_count), (Some(2), 0));
+}
+
+#[test]
+fn without_an_approval_request_only_the_policy_allows_such_a_first_grant() {
+    for (level, on_violation, is_granted) in [
+        (EVIDENCE_LEVEL, OnViolation::Accept, true),
+        (EVIDENCE_LEVEL, OnViolation::Refuse, false),
+        (ENGINES_LEVEL, OnViolation::Accept, true),
+        (ENGINES_LEVEL, OnViolation::Ask, false),
+    ] {
+        let mut spec = declared(Engine::Driver);
+        spec.policy.loss_bound.on_violation = on_violation;
+        let mut rig = Rig::at_level(spec, level);
+        rig.restore();
+        let granted = (rig.writer().is_some(), rig.bench.role().holder.is_some());
+        assert_eq!(granted, (is_granted, is_granted), "{:#?}", rig.bench.lines);
+    }
+}
+
+#[test]
+fn a_postgresql_standby_with_more_wal_replaces_a_candidate_that_does_not_fetch_it() {
+    let mut bench = Bench::established(spec(Mode::Lease));
+    bench.agents.get_mut("b").unwrap().starves = true;
+    bench.run(5_000);
+    bench.agents.get_mut("c").unwrap().starves = true;
+    bench.run(5_000);
+    bench.cut(&["a", "c"], true, 1_000);
+    if bench.role().fence.is_none() {
+        bench.open_fence(FenceKind::Failover { verdict: "operator".into(), to: None });
+    }
+    bench.run(10_000);
+    assert_eq!(bench.asked().candidate, name("b"));
+    bench.cut(&["c"], false, 7_000);
+    assert_eq!(bench.asked().candidate, name("c"), "{:#?}", bench.lines);
+}
