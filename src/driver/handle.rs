@@ -130,7 +130,8 @@ impl Driver {
         self.exchange(call, within).await.map(drop)
     }
 
-    /// [`Self::follow`] with `discard`, for data that holds no lost write. The driver may delete its copy later.
+    /// [`Self::follow`] with `discard`, for data that holds no lost write. The driver may delete its copy
+    /// later.
     pub async fn follow_redundant(
         &self,
         upstream: &str,

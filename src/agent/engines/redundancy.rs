@@ -1,8 +1,8 @@
 //! Whether the data that a standby must discard can hold a lost write (protocol.md N17).
 //!
-//! After a restart from an append-only file a server has no position, so its data is always discarded. Usually
-//! the primary has all of that data. The agent knows this from what it did before the restart. Without that
-//! knowledge the answer is no, and the driver keeps its copy until an operator deletes it.
+//! After a restart from an append-only file a server has no position, so its data is always discarded.
+//! Usually the primary has all of that data. The agent knows this from what it did before the restart.
+//! Without that knowledge the answer is no, and the driver keeps its copy until an operator deletes it.
 
 use std::path::{Path, PathBuf};
 

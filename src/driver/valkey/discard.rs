@@ -1,7 +1,8 @@
 //! The copy of a standby's data before `follow` discards it.
 //!
 //! The driver never deletes the data itself: the server replaces it once a full copy has arrived.
-//! Nor does it delete a copy that may hold lost writes. A snapshot can outlast a call, so notes let a repeated call continue.
+//! Nor does it delete a copy that may hold lost writes. A snapshot can outlast a call, so notes let a
+//! repeated call continue.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;

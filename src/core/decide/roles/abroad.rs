@@ -241,8 +241,8 @@ impl<'l> Look<'l> {
         best.map(|one| one.name.clone())
     }
 
-    /// H10: an instance with more data than `was`, which cannot fetch that data behind a driver. Standbys that
-    /// still stream overtake each other, so they are compared only under the fence.
+    /// H10: an instance with more data than `was`, which cannot fetch that data behind a driver. Standbys
+    /// that still stream overtake each other, so they are compared only under the fence.
     fn better_abroad(
         &self,
         was: &InstanceName,

@@ -189,7 +189,8 @@ impl<'l> Look<'l> {
             })
             .collect();
         let case = self.case(None);
-        // The leader chose that instance before the receipts, and behind a driver it cannot fetch what it lacks.
+        // The leader chose that instance before the receipts, and behind a driver it cannot fetch what it
+        // lacks.
         let is_provisional = self.engine() == crate::spec::Engine::Driver
             && !fence.kind.is_planned()
             && self.is_automatic(fence);

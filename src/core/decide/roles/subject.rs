@@ -1,8 +1,9 @@
-//! Which candidate an approval request proposes, and when another candidate replaces it (protocol.md H10, N15).
+//! Which candidate an approval request proposes, and when another candidate replaces it (protocol.md H10,
+//! N15).
 //!
 //! A new request starts without votes, so the request must not alternate between candidates. It therefore
-//! moves only to a candidate with strictly more data, to the one that an operator names, or away from one that
-//! has been unavailable for a while.
+//! moves only to a candidate with strictly more data, to the one that an operator names, or away from one
+//! that has been unavailable for a while.
 
 use super::Look;
 use super::abroad::CANDIDATE_AWAY;
@@ -83,7 +84,8 @@ impl Look<'_> {
         self.memory.candidate_away = is_away.then_some(since);
     }
 
-    /// The index of the candidate to request approval for. `since` is how long this leader has known the fence.
+    /// The index of the candidate to request approval for. `since` is how long this leader has known the
+    /// fence.
     /// `None`: there is no candidate, or it is too early to choose one.
     ///
     /// With PostgreSQL, the first candidate has already tried to fetch the WAL that it lacks.
@@ -140,7 +142,8 @@ impl Look<'_> {
         row.is_some_and(|row| row.is_automatic())
     }
 
-    /// H3: a denial keeps the policy from leaving the region when the hold ends. A new request would lift that.
+    /// H3: a denial keeps the policy from leaving the region when the hold ends. A new request would lift
+    /// that.
     fn denial_binds(&self, asked: &Approval, other: &InstanceName) -> bool {
         asked.is_denied()
             && self.role.holder.as_ref().is_some_and(|holder| !self.spec.is_near(holder, other))

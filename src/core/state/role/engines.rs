@@ -35,8 +35,8 @@ impl ServiceRole {
         }
     }
 
-    /// N16: why a first grant to `candidate` could discard newer data: another server has data, and one of the
-    /// two positions is unknown.
+    /// N16: why a first grant to `candidate` could discard newer data: another server has data, and one of
+    /// the two positions is unknown.
     pub fn why_incomparable(&self, spec: &ServiceSpec, candidate: &InstanceName) -> Option<Reason> {
         let own = self.instances.get(candidate)?.data?;
         let is_compared = spec.engine == Engine::Driver && !own.out_of_recovery;
@@ -73,8 +73,8 @@ impl Case<'_> {
 }
 
 /// The first grant. N16: if the servers' data cannot be compared, the same entry opens a failover, so that
-/// `candidate` is never told to lead under this grant. That failover has no loss bound, and therefore needs an
-/// approval unless the policy accepts any loss. An operator can also choose another candidate in it.
+/// `candidate` is never told to lead under this grant. That failover has no loss bound, and therefore needs
+/// an approval unless the policy accepts any loss. An operator can also choose another candidate in it.
 pub(super) fn grant_first(
     draft: &mut Draft<'_>,
     name: &ServiceName,
