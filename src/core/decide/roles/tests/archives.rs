@@ -103,5 +103,5 @@ fn formats_of_archive_commands_are_read_and_written_as_each_release_did() {
     };
     let in_use = Command::Cutover(service(), Box::new(building().built(true)));
     Format::new(env!("CARGO_MANIFEST_DIR"), "archive-command", &encode, &decode)
-        .check_cases(vec![("skip", skip(7)), ("in use", in_use)]);
+        .check_cases(vec![("skip", skip(7)), ("in-use", in_use)]);
 }
