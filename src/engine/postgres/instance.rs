@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use regent_core::role::Lsn;
 use regent_core::role::observe::Discarded;
+use regent_core::time::WallMs;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::Instant;
 
@@ -55,8 +56,8 @@ pub struct Postgres {
     /// What the last rewind has counted, and when.
     pub(crate) discarded: parking_lot::Mutex<Option<(Discarded, Instant)>>,
     pub(crate) setbacks: parking_lot::Mutex<Setbacks>,
-    /// What was read of the archived segments before gaps.
-    pub(super) last_commits: Mutex<super::archive::window::LastCommits>,
+    /// The newest commit in the archived segments before gaps, by system and file name.
+    pub(super) last_commits: Mutex<BTreeMap<(u64, String), Option<WallMs>>>,
 }
 
 impl Postgres {

@@ -19,7 +19,7 @@ pub(super) mod route;
 mod survey;
 #[cfg(test)]
 mod tests;
-pub(super) mod window;
+mod window;
 #[cfg(test)]
 mod window_tests;
 mod writer;

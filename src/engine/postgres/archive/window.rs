@@ -20,7 +20,7 @@ use crate::postgres::times;
 const SEARCHED_SEGMENTS: usize = 4;
 
 /// The newest commit in each segment that was read, by system and file name; `None`: it has no commit.
-pub(in crate::postgres) type LastCommits = BTreeMap<(u64, String), Option<WallMs>>;
+pub(super) type LastCommits = BTreeMap<(u64, String), Option<WallMs>>;
 
 /// What an archive can restore of one history.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -55,6 +55,11 @@ async fn a_gap_starts_a_backup_and_no_host_begins_an_archive_of_its_own() {
         well(&site.backup(primary, &[]));
     });
     until("the first window", async || site.windows().len() == 1).await;
+    // The windows of both backups stay one only if a commit follows the second backup's listed end.
+    let end = site.sql(primary, "SELECT now() + '1 s'").await;
+    let has_passed = format!("SELECT now() > '{end}'");
+    until("the listed end", async || site.sql(primary, &has_passed).await == "t").await;
+    site.archived(primary).await;
 
     // The archive loses a segment that no host has any more.
     let lost = site.archived(primary).await;
