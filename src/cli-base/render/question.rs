@@ -23,6 +23,8 @@ pub fn screen(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -
 fn request(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> String {
     let row = seen.operation.clone().unwrap_or_default();
     let candidate = &asked.candidate;
+    // After a service is deleted and declared again, the name of its former primary is not known.
+    let from = if row.from.is_empty() { "the former primary" } else { &row.from };
     let (missing, likely) = parts(asked);
     let mut head = Table::pairs().fitted();
     let code = asked.question_reason.as_ref().map_or("", |it| it.code.as_str());
@@ -30,7 +32,7 @@ fn request(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> S
     let question = match is_last_copy {
         true => format!("end the quarantine of {candidate}, and promote it?"),
         false if *candidate == row.from => format!("promote {candidate}, the old primary, again?"),
-        false => format!("promote {candidate} in the place of {}?", row.from),
+        false => format!("promote {candidate} in the place of {from}?"),
     };
     head.pair("request", question);
     let terms = asked.terms.clone().unwrap_or_default();
@@ -82,7 +84,7 @@ fn request(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> S
         );
     }
     if !is_last_copy {
-        head.pair("old primary", old_primary(seen, &row.from, &terms));
+        head.pair("old primary", old_primary(seen, from, &terms));
     }
     for (at, what) in missing.iter().enumerate() {
         head.pair(if at == 0 { "missing proof" } else { " " }, what);
@@ -108,7 +110,7 @@ fn request(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> S
         ),
         false => (
             candidates::table(seen, Some(&row.from), candidate),
-            row.from.clone(),
+            from.to_owned(),
             expects_proof(seen, &row.from, &terms),
         ),
     };

@@ -19,7 +19,7 @@ use crate::time::{Micros, Reading};
 /// A new leader hears all agents within this time. Before, it would take a healthy instance for silent.
 const HEARD_WITHIN: Micros = Micros::from_ms(2_000);
 /// Conditions that stand in the way of no role change.
-const HARMLESS: [ConditionKind; 20] = [
+const HARMLESS: [ConditionKind; 21] = [
     ConditionKind::CatalogDiffers,
     ConditionKind::PeerUnreachable,
     ConditionKind::BackupDamaged,

@@ -211,8 +211,8 @@ impl Evidence<'_> {
         let row = self.role.and_then(|role| role.instances.get(name));
         // A dead host sends no FIN, so a receiver says for long that it streams.
         let streams = seen.receiver.as_ref().is_some_and(|it| {
-            let is_of_primary =
-                self.holder().is_some_and(|one| it.from.as_ref() == Some(&one.name));
+            // While the log has no holder, any server that sends WAL may be the primary.
+            let is_of_primary = self.holder().is_none_or(|one| it.from.as_ref() == Some(&one.name));
             (is_of_primary || self.relay_of(name).is_some() || seen.source.is_some())
                 && it.streams
                 && it.silent_ms < SILENT_MS

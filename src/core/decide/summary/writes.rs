@@ -89,6 +89,11 @@ impl Evidence<'_> {
             // After a restore of the nodes, a primary may run that the log does not know.
             let is_no_primary =
                 |it: &InstanceSpec| self.report(&it.name).is_some_and(|it| it.run != Run::Primary);
+            let standbys = self.streaming_from_undeclared();
+            if !standbys.is_empty() {
+                let what = reason!(health_primary_undeclared, standbys);
+                return unknown(what, reason!(next_explain, service));
+            }
             let answer = if self.spec.instances.iter().all(is_no_primary) { down } else { unknown };
             return answer(reason!(health_no_primary), reason!(next_explain, service));
         };
@@ -120,6 +125,17 @@ impl Evidence<'_> {
                 unknown(what, reason!(next_check_agent, instance = primary))
             }
         }
+    }
+
+    /// The standbys that receive WAL from a server that is not a declared instance.
+    fn streaming_from_undeclared(&self) -> Vec<&InstanceName> {
+        let streams = |name: &&InstanceName| {
+            self.report(name).and_then(|it| it.receiver.as_ref()).is_some_and(|receiver| {
+                let source = receiver.from.as_ref().and_then(|it| self.spec.instance(it));
+                receiver.streams && source.is_none()
+            })
+        };
+        self.spec.instances.iter().map(|it| &it.name).filter(streams).collect()
     }
 
     /// The time since the primary's last test commit returned; `None`: it failed, or there was none.

@@ -4,8 +4,10 @@ use regent_formats::Format;
 
 use super::abroad::refusal;
 use super::bench::*;
+use super::summaries::Watched;
 use crate::authz::Principal;
 use crate::command::{ClusterCommand, Command, Entry, Expect, RoleCommand, ServiceCommand};
+use crate::decide::summary::Writes;
 use crate::id::{Incarnation, Nonce, Revision};
 use crate::role::observe::Receiver;
 use crate::role::{CompleteProof, HoldPromise, Loss, OutProof, Phase};
@@ -93,6 +95,9 @@ pub fn a_primary_that_still_streams_is_neither_replaced_nor_stopped() {
     assert!(bench.lines.last().unwrap().contains("still running and streaming to"));
     let first = Command::Role(service(), RoleCommand::GrantFirst { candidate: name("b") });
     assert!(refusal(bench.apply_as(&Principal::cluster(), first)).contains("former primary"));
+    let summary = Watched::once(bench);
+    assert_eq!(summary.writes, Writes::Unknown);
+    assert_eq!(summary.problems[0].what.code(), Some("health_primary_undeclared"));
 }
 
 #[test]

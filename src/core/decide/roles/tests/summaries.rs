@@ -37,6 +37,11 @@ impl Watched {
         watched
     }
 
+    /// The summary that a new leader would give, whatever the state of the service.
+    pub fn once(bench: Bench) -> ServiceSummary {
+        Self { bench, summaries: Summaries::default(), term: 1 }.now()
+    }
+
     fn now(&mut self) -> ServiceSummary {
         let Bench { state, facts, now, .. } = &self.bench;
         let (term, skew) = (Some(self.term), SkewVerdict::Agrees);
