@@ -157,6 +157,9 @@ pub struct Restorable {
     /// The end of the newest of these backups.
     #[prost(uint64, optional, tag = "2")]
     pub newest_backup_ms: ::core::option::Option<u64>,
+    /// The highest timeline that the archive has for the present system, whichever server wrote it.
+    #[prost(uint32, optional, tag = "6")]
+    pub highest_timeline: ::core::option::Option<u32>,
 }
 /// Nested message and enum types in `Restorable`.
 pub mod restorable {
@@ -2240,6 +2243,9 @@ pub struct Ask {
     /// Makes it safe to repeat the same ask.
     #[prost(message, optional, tag = "2")]
     pub request: ::core::option::Option<RequestId>,
+    /// With `cutover`: another server is still writing into the archive of the new service (protocol.md R11).
+    #[prost(bool, optional, tag = "14")]
+    pub archive_in_use: ::core::option::Option<bool>,
     #[prost(oneof = "ask::What", tags = "3, 4, 5, 6, 7, 8, 9, 10")]
     pub what: ::core::option::Option<ask::What>,
 }
@@ -3018,6 +3024,13 @@ pub struct Instruction {
     /// Each agent can prepare its copy of the physical upgrade in `cutover` (protocol.md R10).
     #[prost(bool, tag = "37")]
     pub prepares_standbys: bool,
+    /// A backup that ended at this time or earlier may contain a difference that has been repaired
+    /// since, so no clone uses it. Not set: no verification has found a difference.
+    #[prost(uint64, optional, tag = "38")]
+    pub backups_suspect_until_ms: ::core::option::Option<u64>,
+    /// The service had a primary when `cutover` began. Not set: the feature level is below 20.
+    #[prost(bool, optional, tag = "41")]
+    pub cutover_had_primary: ::core::option::Option<bool>,
 }
 /// The history of one grant.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -11456,6 +11469,9 @@ pub struct Verification {
     /// Differences of earlier verifications that this one has not looked at.
     #[prost(message, repeated, tag = "11")]
     pub earlier: ::prost::alloc::vec::Vec<Difference>,
+    /// This verification has ended the last known difference. Older backups may still contain it.
+    #[prost(bool, tag = "12")]
+    pub confirms_repair: bool,
 }
 /// Generated client implementations.
 pub mod verify_service_client {

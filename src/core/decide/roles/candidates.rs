@@ -3,7 +3,6 @@
 use std::cmp::Reverse;
 
 use super::Look;
-use super::subject::DataRank;
 use super::verdict::is_fresh;
 use crate::id::InstanceName;
 use crate::mutant::{Mutant, leaves_out};
@@ -215,7 +214,7 @@ impl<'l> Look<'l> {
                 self.engine() != crate::spec::Engine::Exec
                     || self.cooling_down(&it.spec.name).is_none(),
                 // Without any evidence, the holder is the last choice that was made by the data.
-                is_holder == (rank == DataRank::Unseen),
+                is_holder == rank.is_unseen(),
                 preference(self.spec, home, it.spec),
             ))
         });

@@ -42,11 +42,15 @@ pub(super) enum DataRank {
 }
 
 impl DataRank {
+    pub(super) fn is_unseen(self) -> bool {
+        self == Self::Unseen
+    }
+
     /// Whether there is evidence that this is more data than `other`.
     pub(super) fn exceeds(self, other: Self) -> bool {
         // A new leader has not seen the earlier position for which its predecessor chose `other`.
         let is_incomparable =
-            other == Self::Unseen && matches!(self, Self::Reached { is_known: true, .. });
+            other.is_unseen() && matches!(self, Self::Reached { is_known: true, .. });
         self > other && !is_incomparable
     }
 }
@@ -85,8 +89,7 @@ impl Look<'_> {
     }
 
     /// The index of the candidate to request approval for. `since` is how long this leader has known the
-    /// fence.
-    /// `None`: there is no candidate, or it is too early to choose one.
+    /// fence. `None`: there is no candidate, or it is too early to choose one.
     ///
     /// With PostgreSQL, the first candidate has already tried to fetch the WAL that it lacks.
     pub(super) fn subject(

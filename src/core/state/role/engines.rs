@@ -3,25 +3,20 @@
 
 use super::judge::Case;
 use super::row::{Fence, ServiceRole};
-use super::{fence, first, holder_or_cluster, load, no_fence, rule, same_epoch};
+use super::{holder_or_cluster, load, no_fence, rule, same_epoch};
 use crate::command::{Command, WorkCommand};
 use crate::id::{Epoch, InstanceName, ServiceName};
-use crate::limits::MAX_TEXT_BYTES;
 use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
+use crate::role::WorkKind;
 use crate::role::lineage::{Branch, Extent, HistoryName};
-use crate::role::{FenceKind, WorkKind};
 use crate::spec::{Engine, ServiceSpec, Settings};
 use crate::state::annex;
-use crate::state::describe::clipped;
 use crate::state::journal::Draft;
 use crate::state::tables::Tables;
-use crate::state::version::{ENGINES_LEVEL, EVIDENCE_LEVEL};
-
-/// The verdict of the failover that N16 opens.
-const POSITIONS_UNKNOWN: &str = "PositionsUnknown";
+use crate::state::version::ENGINES_LEVEL;
 
 impl ServiceRole {
     /// The engine that the agents run. Earlier releases let PostgreSQL run under `engine = "exec"`, so only
@@ -70,29 +65,6 @@ impl Case<'_> {
             && !leaves_out(Mutant::SwitchoverHoldsEnd);
         loses.then(|| reason!(switchover_would_lose, candidate))
     }
-}
-
-/// The first grant. N16: if the servers' data cannot be compared, the same entry opens a failover, so that
-/// `candidate` is never told to lead under this grant. That failover has no loss bound, and therefore needs
-/// an approval unless the policy accepts any loss. An operator can also choose another candidate in it.
-pub(super) fn grant_first(
-    draft: &mut Draft<'_>,
-    name: &ServiceName,
-    candidate: InstanceName,
-) -> Result<Reply, Rejection> {
-    let (service, role) = load(draft, name)?;
-    let is_first = draft.level() >= EVIDENCE_LEVEL && role.holder.is_none();
-    let Some(why) = role.why_incomparable(&service.spec, &candidate).filter(|_| is_first) else {
-        return first::grant(draft, name, candidate);
-    };
-    fence::not_paused(draft, &role)?;
-    let reply = first::grant(draft, name, candidate)?;
-    if matches!(reply, Reply::Granted { .. }) {
-        let kind = FenceKind::Failover { verdict: POSITIONS_UNKNOWN.to_owned(), to: None };
-        let (epoch, why) = (draft.epoch(), clipped(why, MAX_TEXT_BYTES));
-        fence::open(draft, name, kind, epoch, why)?;
-    }
-    Ok(reply)
 }
 
 /// N3: records the position for which `candidate` gets this entry's grant.

@@ -30,6 +30,7 @@ mod former;
 mod frozen;
 mod grant;
 pub mod holder;
+mod incomparable;
 pub(super) mod invariants;
 pub mod judge;
 mod last_copy;
@@ -89,7 +90,7 @@ pub(super) fn run(
             Ok(reply)
         }
         RoleCommand::TakeOver { step } => outside::run(draft, name, *step),
-        RoleCommand::GrantFirst { candidate } => engines::grant_first(draft, name, candidate),
+        RoleCommand::GrantFirst { candidate } => incomparable::grant_first(draft, name, candidate),
         RoleCommand::FenceFormer { reason } => former::open(draft, name, reason),
         RoleCommand::OutwaitFormer { fence, standbys, waited_ms } => {
             former::outwait(draft, name, fence, (standbys, waited_ms))
