@@ -45,8 +45,9 @@ impl Look<'_> {
             return action;
         }
         // N15: among servers whose positions are unknown, the last primary in the log is the best guess.
-        let granted = self.view.state.operations_of(self.name).filter_map(|(_, it)| it.to.as_ref());
-        let last_primary = granted.last().filter(|_| {
+        let mut granted =
+            self.view.state.operations_of(self.name).filter_map(|(_, it)| it.to.as_ref());
+        let last_primary = granted.next_back().filter(|_| {
             let mut positions = reported.iter().filter_map(|(_, data)| data.as_ref()?.position);
             self.engine() == Engine::Driver && positions.any(|it| Extent::of(it) == Extent::Unknown)
         });
