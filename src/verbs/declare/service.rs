@@ -333,7 +333,8 @@ mod tests {
     #[test]
     fn a_check_and_times_of_detection_are_read_and_judged() {
         let check = "[policy.check]\nuser = 'app'\ndatabase = 'shop'\nquery = 'SELECT true'\n";
-        let text = format!("{}{check}", TEMPLATE.replace("host_ms = 600", "host_ms = 3000"));
+        let template = TEMPLATE.replace("fence_waiver = true", "fence_waiver = false");
+        let text = format!("{}{check}", template.replace("host_ms = 600", "host_ms = 3000"));
         let policy = parse("orders.toml", &text).expect("good").spec.policy;
         assert_eq!((policy.detection.silent_host_ms, policy.level()), (3_000, 17));
         assert_eq!(policy.check.expect("declared").timeout_ms, 5_000);
