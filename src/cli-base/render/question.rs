@@ -288,7 +288,8 @@ fn answers(
         Some(said) => {
             let what = if said.granted { "granted" } else { "denied" };
             lines.push(format!("The request was {what} by {}: {}\n", said.by, said.reason));
-            if is_fenced && !said.granted {
+            let is_binding = asked.terms.as_ref().is_some_and(|it| it.goes_on_alone);
+            if is_fenced && !said.granted && !is_binding {
                 lines.push(format!(
                     "regent failover {service} [--to INSTANCE] --reason ... --yes\n    \
                      requests approval again.\n"

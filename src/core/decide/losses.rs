@@ -32,6 +32,8 @@ pub(super) fn close(health: &Health<'_>, decision: &mut Decision) {
     let (state, name) = (health.view.state, &health.spec.name);
     for open in state.aftermath(name) {
         let Aftermath { operation: id, from, waived_by, loss, .. } = open;
+        // No report can speak for a primary whose name is unknown.
+        let Some(from) = from.name() else { continue };
         let is_original =
             health.role.instances.get(from).is_some_and(|it| open.is_at_old_primary(it));
         let report = health.seen(from).filter(|_| is_original);

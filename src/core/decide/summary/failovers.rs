@@ -35,7 +35,7 @@ impl Evidence<'_> {
     /// Whether nothing proves that this former primary has stopped.
     pub fn may_still_lead(&self, instance: &InstanceName) -> bool {
         let open = self.view.state.aftermath(&self.spec.name);
-        open.iter().any(|it| it.from == *instance && it.waived_by.is_some())
+        open.iter().any(|it| it.from.name() == Some(instance) && it.waived_by.is_some())
     }
 
     pub fn aftermath(&self) -> Vec<Problem> {
@@ -43,13 +43,15 @@ impl Evidence<'_> {
         for Aftermath { operation: id, from, at, waived_by, loss, .. } in
             self.view.state.aftermath(service)
         {
+            let (instance, from) = (from.name(), &from.to_string());
             let mut add = |code, what, next| {
-                let problem = Problem::new(code, what, next).of(from);
+                let problem =
+                    Problem { instance: instance.cloned(), ..Problem::new(code, what, next) };
                 found.push(Problem { since: Some(*at), operation: Some(*id), ..problem });
             };
             if let Some(by) = waived_by {
-                let address =
-                    self.spec.instance(from).map_or("no longer declared", |it| &it.address);
+                let declared = instance.and_then(|name| self.spec.instance(name));
+                let address = declared.map_or("no longer declared", |it| &it.address);
                 let what = reason!(health_fence_waived, from, address, by, at = utc(*at));
                 add(Code::FenceWaived, what, reason!(next_confirm_gone, from, service, id));
             }

@@ -1,6 +1,8 @@
 //! What a failover leaves open: an old primary whose end nothing has proved, and commits that may be lost.
 //! No decision about a role reads these rows. They keep a problem open until the facts or an operator end it.
 
+use std::fmt;
+
 use minicbor::{Decode, Encode};
 
 use super::row::{InstanceRow, Operation};
@@ -28,7 +30,7 @@ pub struct Aftermath {
     pub operation: Revision,
     /// Its old primary.
     #[n(1)]
-    pub from: InstanceName,
+    pub from: OldPrimary,
     /// The time of its grant.
     #[n(2)]
     pub at: WallMs,
@@ -43,13 +45,41 @@ pub struct Aftermath {
     pub disk: Option<OldPrimaryDisk>,
 }
 
+/// The name of an old primary. It is unknown if the log has no record of that primary (G1).
+#[derive(Clone, PartialEq, Eq, Encode, Decode)]
+#[cbor(transparent)]
+pub struct OldPrimary(#[n(0)] Option<InstanceName>);
+
+impl OldPrimary {
+    /// The name, if it is known.
+    pub const fn name(&self) -> Option<&InstanceName> {
+        self.0.as_ref()
+    }
+}
+
+impl fmt::Display for OldPrimary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name().map_or("<unknown>", InstanceName::as_str))
+    }
+}
+
+// The golden files of earlier releases have the plain name.
+impl fmt::Debug for OldPrimary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.name() {
+            Some(name) => fmt::Debug::fmt(name, f),
+            None => f.write_str("None"),
+        }
+    }
+}
+
 /// The disk of an old primary whose end was not proved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum OldPrimaryDisk {
     /// The disk that the log had recorded for the instance at the grant.
     #[n(0)]
     Known(#[n(0)] u64),
-    /// A copy had taken the instance's name before the grant (B3b).
+    /// A copy had taken the instance's name before the grant (B3b), or the log has no record of that primary.
     #[n(1)]
     Unknown,
 }
@@ -83,18 +113,29 @@ impl State {
     }
 }
 
-/// After the grant of the operation `id`.
-pub(super) fn open(draft: &mut Draft<'_>, name: &ServiceName, id: Revision, row: &Operation) {
-    let Some(from) = row.from.clone().filter(|_| draft.level() >= PROBLEMS_LEVEL) else { return };
+/// After the grant of the operation `id`. `former_disk` is set if the fence had no holder (G1), because an
+/// instance with the old primary's name is then on a new host.
+pub(super) fn open(
+    draft: &mut Draft<'_>,
+    name: &ServiceName,
+    (id, row): (Revision, &Operation),
+    former_disk: Option<OldPrimaryDisk>,
+) {
+    if draft.level() < PROBLEMS_LEVEL || row.from.is_none() && former_disk.is_none() {
+        return;
+    }
+    let from = OldPrimary(row.from.clone());
     let approver = row.approval.as_ref().and_then(|it| it.answer.as_ref()).map(|it| it.by.clone());
     let waived_by = (row.out == Some(OutProof::Approved)).then(|| approver.unwrap_or_default());
     let loss = (row.loss.ms != Some(0)).then_some(row.loss);
     if waived_by.is_none() && loss.is_none() {
         return;
     }
-    let old_primary = draft.rows().roles().get(name).and_then(|role| role.instances.get(&from));
+    let old_primary =
+        draft.rows().roles().get(name).and_then(|role| role.instances.get(from.name()?));
     let disk = match old_primary {
         _ if waived_by.is_none() || draft.level() < EVIDENCE_LEVEL => None,
+        _ if former_disk.is_some() => former_disk,
         Some(instance) if instance.doubt.is_none() => Some(OldPrimaryDisk::Known(instance.disk)),
         _ => Some(OldPrimaryDisk::Unknown),
     };
@@ -119,7 +160,7 @@ pub(in crate::state) fn close(
     let (mut record, mut notes) = (record_of(draft, name), Vec::new());
     let mut all = record.aftermath.take().unwrap_or_default();
     for it in all.iter_mut().filter(|it| operation.is_none_or(|id| id == it.operation)) {
-        let (resource, from) = (format!("{name}/{}", it.operation), &it.from);
+        let (resource, from) = (format!("{name}/{}", it.operation), &it.from.to_string());
         if it.waived_by.take_if(|_| closed.fence).is_some() {
             notes.push(("fence.confirmed", resource.clone(), reason!(old_primary_is_gone, from)));
         }

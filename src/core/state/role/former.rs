@@ -54,6 +54,7 @@ pub(super) fn remember(rows: &Tables, name: &ServiceName, held_ms: u64) -> Optio
         false => case.standbys_that_end_it(holder, &synchronous),
     };
     let last_ttl_ms = case.last().map(|last| last.ttl_ms);
+    let standbys = role.instances.iter().filter(|(name, _)| *name != holder);
     Some(FormerPrimary {
         instance: holder.clone(),
         disk: role.instances.get(holder)?.disk,
@@ -61,6 +62,7 @@ pub(super) fn remember(rows: &Tables, name: &ServiceName, held_ms: u64) -> Optio
         depends_on: needs.filter(|_| case.owed.is_none_or(|owed| owed.unproven.is_empty())),
         synchronous: is_protected.then_some(synchronous).filter(|_| case.owed.is_none()),
         wait_ms: last_ttl_ms.into_iter().fold(held_ms, u64::max),
+        standby_disks: standbys.map(|(name, row)| (name.clone(), row.disk)).collect(),
     })
 }
 
@@ -156,13 +158,21 @@ impl<'a> Case<'a> {
         }
     }
 
+    /// Whether the instance of this name reports from the disk that it had under the former primary.
+    fn is_original_standby(&self, former: &FormerPrimary, name: &InstanceName) -> bool {
+        let disks = self.role.instances.get(name).zip(former.standby_disks.get(name));
+        disks.is_some_and(|(row, original)| row.disk == *original)
+    }
+
     /// G2: OUT for a fence without a holder.
     pub(super) fn former_out(&self) -> Result<OutProof, Reason> {
         let former = self.last_known_primary().ok_or(reason!(former_primary_unknown))?;
         let instance = &former.instance;
         let needed = former.depends_on.as_ref().ok_or(reason!(former_primary_alone, instance))?;
         let detached = self.outwaited().ok_or(reason!(former_primary_not_awaited))?;
-        let standbys: Vec<_> = needed.difference(detached).collect();
+        let has_detached =
+            |name: &InstanceName| detached.contains(name) && self.is_original_standby(former, name);
+        let standbys: Vec<_> = needed.iter().filter(|name| !has_detached(name)).collect();
         if !standbys.is_empty() && !leaves_out(Mutant::EachStandbyDetached) {
             return Err(reason!(former_primary_has_standbys, instance, standbys));
         }
@@ -174,8 +184,8 @@ impl<'a> Case<'a> {
     fn former_set(&self, revision: Revision) -> Option<SyncSet> {
         let former = self.last_known_primary()?;
         let members = former.synchronous.clone()?;
-        let are_declared = members.iter().all(|name| self.spec.instance(name).is_some());
-        are_declared.then_some(SyncSet { epoch: former.epoch, revision, members, k: 1 })
+        let are_original = members.iter().all(|name| self.is_original_standby(former, name));
+        are_original.then_some(SyncSet { epoch: former.epoch, revision, members, k: 1 })
     }
 }
 

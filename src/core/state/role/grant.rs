@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::aftermath::{self, OldPrimaryDisk};
 use super::judge::{Case, Missing};
 use super::owed::{self, Owed};
 use super::row::{Operation, RoleLease, ServiceRole};
@@ -72,12 +73,16 @@ pub(super) fn grant(
     }
     renew_sets(draft, &service.spec, &mut role, &candidate, recruits);
     holder::followed(draft, name, role.epoch, out_by);
+    let mut former_disk = None;
     if role.holder.is_none() {
+        let case = Case::in_rows(draft.rows(), name, &service.spec, &role, None);
+        let known = case.last_known_primary().map(|former| OldPrimaryDisk::Known(former.disk));
+        former_disk = Some(known.unwrap_or(OldPrimaryDisk::Unknown));
         mark_established(draft, &service);
     }
     take_role(draft, name, role, candidate);
     let miss = judge_goal(draft, &service.spec, key.1, &mut row);
-    super::aftermath::open(draft, name, key.1, &row);
+    aftermath::open(draft, name, (key.1, &row), former_disk);
     draft.set_operation(&key, Some(row));
     draft.note("role.granted", name.as_str(), reason!(fence, fence), &outcome);
     if let Some(miss) = miss {
@@ -108,7 +113,7 @@ fn judge_goal(
         let (FenceKind::Failover { to, .. } | FenceKind::Switchover { to }) = &mut row.kind;
         *to = Some(granted.name.clone());
     }
-    let miss = row.miss().filter(|_| draft.level() >= ANNEX_LEVEL)?;
+    let miss = row.miss_at_level(draft.level()).filter(|_| draft.level() >= ANNEX_LEVEL)?;
     Some(region.map_or(miss.clone(), |region| reason!(not_in_region, region, miss)))
 }
 

@@ -38,8 +38,11 @@ fn replaced<'a>(
     let open = rows.roles().get(name)?.fence.as_ref()?;
     let row = rows.operations().get(&(name.clone(), open.operation))?;
     let asked = row.approval.as_ref()?;
+    // A denial is all that keeps such a failover from continuing without an approval.
+    let is_binding = asked.is_denied() && asked.terms.as_ref().is_some_and(|it| it.goes_on_alone);
     let is_replaced = rows.cluster().feature_level >= EVIDENCE_LEVEL
         && !open.kind.is_planned()
+        && !is_binding
         && (asked.is_denied() || to.is_some_and(|to| *to != asked.candidate));
     is_replaced.then_some(&**row)
 }

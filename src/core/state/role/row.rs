@@ -18,7 +18,7 @@ use crate::role::{
 };
 use crate::spec::Mode;
 use crate::state::legacy::approval::StoredApproval;
-use crate::state::version::REPORTS_LEVEL;
+use crate::state::version::{EVIDENCE_LEVEL, REPORTS_LEVEL};
 use crate::time::WallMs;
 
 /// Everything the log knows of one service's role. It appears with the first start of one of its
@@ -261,10 +261,16 @@ impl Operation {
     /// How it has missed its goal; `None`: it has not, or has granted nothing. Any primary is the goal of a
     /// failover that the cluster has begun.
     pub fn miss(&self) -> Option<Reason> {
+        self.miss_at_level(EVIDENCE_LEVEL)
+    }
+
+    /// Below [`EVIDENCE_LEVEL`], the audit chain also records a miss if the old primary was the goal.
+    pub(super) fn miss_at_level(&self, level: u32) -> Option<Reason> {
         let (to, is_asked) = (self.to.as_ref()?, self.kind.is_planned() || !self.is_automatic());
         let was_promoted = self.history.iter().any(|(phase, ..)| *phase == Phase::Repair);
         let is_last_copy = self.approval.as_ref().is_some_and(Approval::is_about_last_copy);
-        let is_back = self.from.as_ref() == Some(to) && self.kind.wanted() != Some(to);
+        let is_wanted = level >= EVIDENCE_LEVEL && self.kind.wanted() == Some(to);
+        let is_back = self.from.as_ref() == Some(to) && !is_wanted;
         match self.kind.wanted().filter(|wanted| is_asked && *wanted != to) {
             Some(wanted) => Some(reason!(missed_wanted, wanted, to)),
             None if is_asked && is_back && !is_last_copy => Some(reason!(missed_back_to_old, to)),
@@ -438,6 +444,10 @@ pub struct FormerPrimary {
     /// The longest ttl that it may have used.
     #[n(5)]
     pub wait_ms: u64,
+    /// The disks of the other instances. A new host under a standby's name proves nothing by its detach,
+    /// because the original may still stream from that primary.
+    #[n(6)]
+    pub standby_disks: BTreeMap<InstanceName, u64>,
 }
 
 /// Of an instance whose start was admitted against its quarantine (B3b).

@@ -5,6 +5,7 @@ use regent_formats::Format;
 use super::abroad::refusal;
 use super::bench::*;
 use super::summaries::Watched;
+use crate::agent::{Data, OnDisk};
 use crate::authz::Principal;
 use crate::command::{ClusterCommand, Command, Entry, Expect, RoleCommand, ServiceCommand};
 use crate::decide::summary::Writes;
@@ -83,6 +84,21 @@ fn needs_a_waiver(mut bench: Bench, because: &str) {
     assert_eq!(bench.vote("bob", Say::YesUnproven), "");
     bench.run(1_000);
     assert_eq!(bench.operation().out, Some(OutProof::Approved));
+    bench.run(LONG_MS);
+    let open = bench.state.aftermath(&service());
+    assert!(open.iter().any(|it| it.waived_by.is_some()), "the waiver stays a problem");
+}
+
+#[test]
+fn new_hosts_under_the_names_of_the_primary_and_a_standby_prove_nothing() {
+    let mut bench = Bench::established(spec(Mode::Quorum));
+    bench.restore(bench.state.clone(), &["b"]);
+    for (who, disk) in [("a", 11), ("c", 13)] {
+        bench.start(who, disk);
+        bench.agents.get_mut(who).unwrap().world.data = Data::Present(OnDisk::Standby(None));
+        bench.present_data(who);
+    }
+    needs_a_waiver(bench, "c did not detach");
 }
 
 #[test]
