@@ -100,12 +100,25 @@ impl Postgres {
         Some(record(&self.archive().ok()?.service, system, &findings))
     }
 
-    /// Fails if a restore would replay WAL that the present data has recorded as another server's. If the
-    /// server is down, only the conflicts that the archive itself reveals are known.
+    /// Fails if a restore would replay WAL that the present data has recorded as another server's, or that
+    /// blocks its archiver now. If the server is down, only the conflicts that the archive reveals are known.
     pub(in crate::postgres) async fn refuse_conflicts(&self, route: &Route) -> Result<(), String> {
-        match self.recorded_findings(route.backup.system).await {
-            Ok(findings) => foreign::refuse(route, &foreign::conflicts(&findings)),
-            Err(_) => Ok(()),
+        let Ok(findings) = self.recorded_findings(route.backup.system).await else { return Ok(()) };
+        let mut conflicts = foreign::conflicts(&findings);
+        if let Ok(Some((live, due, catalog))) = self.look().await
+            && live.system == route.backup.system
+            && self.is_blocked_at(&live, due, &catalog).await
+        {
+            conflicts.entry(live.timeline).or_insert(due);
+        }
+        foreign::refuse(route, &conflicts)?;
+        let timeline = route.line.timeline;
+        match findings.get(&timeline) {
+            Some(Finding { conflict_from: None, is_accepted: false }) => Err(format!(
+                "this time lies on timeline {timeline}, which another server has written. Choose a \
+                 history with --timeline"
+            )),
+            _ => Ok(()),
         }
     }
 

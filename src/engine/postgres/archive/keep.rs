@@ -148,7 +148,7 @@ impl Postgres {
     }
 
     /// The instance's data, the first segment that its archiver has not come to, and then the archive's list.
-    async fn look(&self) -> Result<Option<(Live, u64, Catalog)>, DiskError> {
+    pub(super) async fn look(&self) -> Result<Option<(Live, u64, Catalog)>, DiskError> {
         let (options, programs) = (&self.options, self.programs());
         let Some(live) = Live::read(options, programs).await? else { return Ok(None) };
         let (line, size) = (live.line(), live.segment_bytes);
@@ -257,7 +257,7 @@ impl Postgres {
     }
 
     /// Whether the segment that the archiver tries to store is in the archive already, with other content.
-    async fn is_blocked_at(&self, live: &Live, due: u64, catalog: &Catalog) -> bool {
+    pub(super) async fn is_blocked_at(&self, live: &Live, due: u64, catalog: &Catalog) -> bool {
         let name = live.line().file_of(due, live.segment_bytes);
         catalog.has(live.system, &name)
             && self.status_dir().join(format!("{name}.ready")).exists()

@@ -73,17 +73,21 @@ impl Watch {
 
 impl Postgres {
     /// The list of the archive, if this restore makes the service a new writer of it. An in-place restore
-    /// does not, and neither does a restore from the archive of another name.
+    /// does not. The source of the restore does not matter, because the service archives under its own name.
     async fn archive_to_join(&self, order: &CutoverOrder) -> Result<Option<Catalog>, DiskError> {
         let (Goal::Restore { of, delayed: None, .. }, Some(archive)) =
             (&order.goal, &self.options.archive)
         else {
             return Ok(None);
         };
-        if archive.service != of.as_str() {
+        let catalog = match archive.list(&self.options, self.programs()).await {
+            // The archive of a new name may not exist yet.
+            Err(_) if archive.service != of.as_str() => return Ok(None),
+            listed => listed?,
+        };
+        if catalog.segments.is_empty() {
             return Ok(None);
         }
-        let catalog = archive.list(&self.options, self.programs()).await?;
         let is_in_place = match Live::read(&self.options, self.programs()).await? {
             // A new service may have started with an empty database.
             Some(live) if catalog.systems().contains(&live.system) => true,
@@ -135,8 +139,8 @@ impl Postgres {
         match order.had_primary {
             Some(_) => Ok(Some(is_in_use)),
             None if is_in_use => Err(StageError::Refused(vec![
-                "another server is still writing into this archive. Stop it, or restore under another name \
-                 with --of"
+                "another server is still writing into this archive. Stop it, or give this service another \
+                 name"
                     .to_owned(),
             ])),
             None => Ok(None),

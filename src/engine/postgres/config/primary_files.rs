@@ -6,10 +6,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::time::Instant;
+use tokio_postgres::error::SqlState;
 
 use super::host_files::{self, MAX_BYTES, MAX_FILES};
 use crate::error::{DiskError, SqlError};
@@ -24,6 +26,8 @@ const QUESTION: Duration = Duration::from_secs(10);
 pub(crate) struct PrimaryFiles {
     dirs: Vec<PathBuf>,
     files: BTreeMap<PathBuf, Vec<u8>>,
+    /// Files and directories that the primary's server may not read, and therefore does not use.
+    unreadable: Vec<PathBuf>,
 }
 
 /// An entry of a directory on the primary.
@@ -61,11 +65,12 @@ impl PrimaryFiles {
     /// Reads the files through the primary's server.
     pub async fn read(options: &Options, primary: &Source) -> Result<Self, SqlError> {
         let link = Link::reach(options, primary, QUESTION, Instant::now() + QUESTION).await?;
-        let mut found = Self { dirs: Vec::new(), files: BTreeMap::new() };
+        let mut found = Self { dirs: Vec::new(), files: BTreeMap::new(), unreadable: Vec::new() };
         let is_small = |entry: &Entry| !entry.is_dir && entry.bytes <= MAX_BYTES;
         for entry in entries(&link, ".").await? {
             if entry.is_dir && host_files::is_own_dir(&entry.name) {
-                let inside = entries(&link, &entry.name).await?;
+                let inside = entries(&link, &entry.name).await;
+                let Some(inside) = found.if_readable(&entry.name, inside)? else { continue };
                 for file in inside.into_iter().filter(is_small).take(MAX_FILES) {
                     found.add(&link, &format!("{}/{}", entry.name, file.name), file.bytes).await?;
                 }
@@ -82,15 +87,36 @@ impl PrimaryFiles {
         let content = if bytes == 0 {
             Some(Vec::new())
         } else {
-            let path = sql_text(path);
-            let sql = format!("SELECT pg_read_binary_file({path}, 0, {MAX_BYTES}, true) AS bytes");
-            get(
-                &link.row("read the primary's files", &sql, Instant::now() + QUESTION).await?,
-                "bytes",
-            )?
+            let file = sql_text(path);
+            let sql = format!("SELECT pg_read_binary_file({file}, 0, {MAX_BYTES}, true) AS bytes");
+            let row = link.row("read the primary's files", &sql, Instant::now() + QUESTION).await;
+            let Some(row) = self.if_readable(path, row)? else { return Ok(()) };
+            get(&row, "bytes")?
         };
         self.files.extend(content.map(|content| (path.into(), content)));
         Ok(())
+    }
+
+    /// `None` if the server may not read this path, such as a copy of a file that belongs to root. The clone
+    /// then keeps what its own source has there.
+    fn if_readable<T>(
+        &mut self,
+        path: &str,
+        read: Result<T, SqlError>,
+    ) -> Result<Option<T>, SqlError> {
+        match read {
+            Err(SqlError::Statement { source, .. })
+                if source.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) =>
+            {
+                tracing::warn!(
+                    path,
+                    "the primary cannot read this file, so the clone does not get it"
+                );
+                self.unreadable.push(path.into());
+                Ok(None)
+            }
+            read => read.map(Some),
+        }
     }
 
     /// Replaces the small files of the clone in `dir`, and removes those that the primary does not have.
@@ -102,7 +128,8 @@ impl PrimaryFiles {
             parts.any(|part| dir.join(part).is_symlink() || kept.join(part).is_symlink())
         };
         for path in host_files::list(dir)? {
-            if !self.files.contains_key(&path) && !is_linked(&path) {
+            let is_unreadable = self.unreadable.iter().any(|it| path.starts_with(it));
+            if !self.files.contains_key(&path) && !is_unreadable && !is_linked(&path) {
                 durable::remove(&dir.join(path))?;
             }
         }
@@ -110,7 +137,18 @@ impl PrimaryFiles {
             durable::make_dir(&dir.join(path), owner)?;
         }
         for (path, content) in self.files.iter().filter(|(path, _)| !is_linked(path)) {
-            durable::replace(&dir.join(path), content, owner, regent_files::Flush::Content)?;
+            // The server does not report permissions, so a script stays executable by its source's copy.
+            let path = dir.join(path);
+            let permissions = fs::metadata(&path).map(|it| it.permissions());
+            durable::replace(&path, content, owner, regent_files::Flush::Content)?;
+            if let Ok(permissions) = permissions {
+                let what = "set the permissions of";
+                fs::set_permissions(&path, permissions).map_err(|source| DiskError::Io {
+                    what,
+                    path,
+                    source,
+                })?;
+            }
         }
         Ok(())
     }

@@ -1,6 +1,7 @@
 //! Restores and clones whose source is not in the state that it seems to be in.
 
-use std::fs;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::process::Output;
 use std::time::Duration;
 
@@ -125,11 +126,17 @@ async fn a_new_host_gets_the_present_files_of_the_primary_from_any_source() {
         site.sql(at, "ALTER SYSTEM SET work_mem = '11MB'").await;
         put(at, "client.crt", "old");
         put(at, "retired.conf", "");
+        put(at, "notify.sh", "true");
+        let script = instances[at].data_dir().join("notify.sh");
+        fs::set_permissions(script, Permissions::from_mode(0o700)).unwrap();
     }
     back_up(&site, primary);
     site.sql(primary, "ALTER SYSTEM SET work_mem = '22MB'").await;
     put(primary, "client.crt", "rotated");
     fs::remove_file(instances[primary].data_dir().join("retired.conf")).unwrap();
+    put(primary, "unreadable.bak", "a copy");
+    let unreadable = instances[primary].data_dir().join("unreadable.bak");
+    fs::set_permissions(unreadable, Permissions::from_mode(0o000)).unwrap();
 
     for source in ["the archive", site.rig.name(other).to_string().as_str()] {
         site.rig.kill_host(new);
@@ -150,6 +157,8 @@ async fn a_new_host_gets_the_present_files_of_the_primary_from_any_source() {
         assert_eq!(site.sql(new, "SHOW work_mem").await, "22MB", "from {source}");
         assert_eq!(fs::read_to_string(dir.join("client.crt")).unwrap(), "rotated");
         assert!(!dir.join("retired.conf").exists());
+        let mode = fs::metadata(dir.join("notify.sh")).unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o700, "from {source}");
         // Without a backup in the list, the next clone copies the other standby.
         let hook = site.store().join("pgbackrest");
         fs::write(&hook, fs::read_to_string(&hook).unwrap().replace("echo \"backup ", ": \""))

@@ -133,6 +133,7 @@ async fn a_segment_with_other_content_ends_the_window_also_after_a_switchover() 
     let lost = site.moment(at).await;
     site.wait_for_condition(true).await;
     assert!(site.explained().contains("regent switchover"), "{}", site.explained());
+    refused(&site.database("restore", &format!("--to {lost}")), &format!("segment {name}"));
 
     site.switch_over(at).await;
     within(LONG, "a second window", async || site.windows().len() == 2).await;
