@@ -101,6 +101,7 @@ fn restore_from_standby(to: WallMs) -> CutoverOrder {
         history: None,
         backup: None,
         prepares_standbys: false,
+        had_primary: None,
     }
 }
 
