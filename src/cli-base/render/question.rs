@@ -13,11 +13,15 @@ use crate::duration;
 
 /// The operator whose approval `two_person` usually discounts.
 const REQUESTER: &str = "the requester";
+/// A terminal has 24 lines, and the command prints one line before the request.
+const SCREEN_LINES: usize = 23;
 
 /// The approval request of a role change. It says first whether the service takes writes.
 pub fn screen(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> String {
     let headline = seen.health.as_ref().map(|it| format!("{}\n\n", super::health::headline(it)));
-    headline.unwrap_or_default() + &request(service, seen, asked)
+    let text = headline.unwrap_or_default() + &request(service, seen, asked);
+    // The cause and the loss come first, and must not scroll out of a small terminal.
+    if text.lines().count() > SCREEN_LINES { text.replace("\n\n", "\n") } else { text }
 }
 
 fn request(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> String {
