@@ -36,11 +36,22 @@ def run_example(heading, **names):
     return output.getvalue()
 
 
+def is_stopped(pid):
+    """Whether every thread of the process has stopped."""
+    try:
+        return all("\nState:\tT" in status.read_text() for status in Path(f"/proc/{pid}/task").glob("*/status"))
+    except (FileNotFoundError, ProcessLookupError):
+        # A thread has just exited.
+        return False
+
+
 @contextlib.contextmanager
 def frozen(*pids):
     try:
         for pid in pids:
             os.kill(pid, signal.SIGSTOP)
+        # The signal is asynchronous: on a busy machine, other threads still answer until one has received it.
+        until(lambda: all(is_stopped(pid) for pid in pids))
         yield
     finally:
         for pid in pids:
