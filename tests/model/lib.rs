@@ -14,13 +14,15 @@
 //! [`container`] is F1, F6 and F7 in a pod, and [`last_copy`] is B3b. [`witnesses`] is the hold of lease
 //! mode, K7 and K8, and [`rpo`] the hard RPO, H7 and H8. [`outside`] is section O, and [`sessions`] is Q6.
 //! [`volatile`] and [`singleton`] are lease mode for engines behind drivers, N1 to N14.
-//! [`restore`] is the promotion of a standby after a restore of the coordinators, G1 and G2.
+//! [`restore`] is the promotion of a standby after a restore of the coordinators, G1 and G2, and
+//! [`later_primary`] is G4.
 
 pub mod certificate;
 pub mod container;
 pub mod cutover;
 pub mod hold;
 pub mod last_copy;
+pub mod later_primary;
 pub mod lease;
 pub mod outside;
 pub mod partitions;

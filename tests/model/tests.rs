@@ -12,6 +12,7 @@ use crate::container::succession::{self, Succession};
 use crate::cutover::{self, Cutover};
 use crate::hold::{self, Hold};
 use crate::last_copy::{self, LastCopy};
+use crate::later_primary::{self, LaterPrimary};
 use crate::lease::{self, Lease};
 use crate::outside::{self, Outside};
 use crate::partitions::{self, Partitions};
@@ -117,6 +118,15 @@ fn no_hold_outlasts_a_promotion_after_a_restore_of_the_coordinators_and_each_rul
     assert!(holds(model, &model) > 200);
     for rule in restore::Rule::ALL {
         breaks(Restore { off: Some(rule) }, &rule, restore::ONE);
+    }
+}
+
+#[test]
+fn a_first_grant_after_a_restore_overlooks_no_later_primary_and_each_rule_is_needed() {
+    let model = LaterPrimary::default();
+    assert!(holds(model, &model) > 200);
+    for rule in later_primary::Rule::ALL {
+        breaks(LaterPrimary { off: Some(rule) }, &rule, later_primary::KEPT);
     }
 }
 
