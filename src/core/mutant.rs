@@ -194,6 +194,12 @@ pub enum Mutant {
     EachStandbyDetached,
     /// G2: the wait also ends a hold without witnesses.
     LoneHoldAsks,
+    /// G4: an instance that was removed after a restore counts as never having been primary.
+    LaterPrimaryAsks,
+    /// G1: a copy of the former primary's volume on another disk counts as that primary.
+    CopyIsNoFormerPrimary,
+    /// D: the receipts of the sync set prove that nothing is lost, also of commits that skipped it.
+    UnprotectedLossUnknown,
     /// V4: the loss of an area in a drill grants only a candidate with each commit.
     DrillLosesNothing,
     /// B3b: a fence that the leader opens admits quarantined data.
@@ -314,7 +320,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// The rules that the simulator and the tests of the core leave out, with their names on a command line.
-    pub const ALL: [(Self, &'static str); 121] = [
+    pub const ALL: [(Self, &'static str); 124] = [
         (Self::OutCounts, "out-counts"),
         (Self::CompleteOverSets, "complete-over-sets"),
         (Self::FreeReceipt, "free-receipt"),
@@ -435,6 +441,9 @@ impl Mutant {
         (Self::WaitsAfterDetach, "waits-after-detach"),
         (Self::EachStandbyDetached, "each-standby-detached"),
         (Self::LoneHoldAsks, "lone-hold-asks"),
+        (Self::LaterPrimaryAsks, "later-primary-asks"),
+        (Self::CopyIsNoFormerPrimary, "copy-is-no-former-primary"),
+        (Self::UnprotectedLossUnknown, "unprotected-loss-unknown"),
         (Self::DrillLosesNothing, "drill-loses-nothing"),
     ];
 
@@ -480,12 +489,15 @@ impl Mutant {
 
     /// The rules that tests of the core notice (`decide/roles/tests/mutants.rs`). The simulator hunts the
     /// others.
-    pub const OF_THE_CORE: [Self; 75] = [
+    pub const OF_THE_CORE: [Self; 78] = [
         Self::SourceStayedDown,
         Self::FormerPrimaryFenced,
         Self::WaitsAfterDetach,
         Self::EachStandbyDetached,
         Self::LoneHoldAsks,
+        Self::LaterPrimaryAsks,
+        Self::CopyIsNoFormerPrimary,
+        Self::UnprotectedLossUnknown,
         Self::DrillLosesNothing,
         Self::WitnessesBind,
         Self::LossOfWitness,

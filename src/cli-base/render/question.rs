@@ -230,6 +230,11 @@ pub fn plain_answers(asked: &v1::Approval) -> Option<[&'static str; 3]> {
             "the service waits for its old primary",
             "the service waits for its old primary",
         ],
+        Some("ask_fenced_promotion") => [
+            "the candidate is promoted at once, with the loss above",
+            "the service waits for its old primary",
+            "the service waits for its old primary",
+        ],
         Some("ask_before_failover") => [
             "the failover runs, within loss_bound",
             "the service waits for its old primary",
@@ -257,6 +262,10 @@ pub fn proof(asked: &v1::Approval) -> Option<String> {
 /// it has a hook.
 pub fn expects_proof(seen: &v1::ExplainResponse, old: &str, terms: &v1::ApprovalTerms) -> bool {
     let (Some(health), Some(role)) = (&seen.health, &seen.role) else { return true };
+    // Without a holder, the request is opened only after all proofs that can come have come.
+    if role.holder.is_empty() {
+        return false;
+    }
     let is_silent = |name: &str| {
         health
             .instances
@@ -426,7 +435,7 @@ mod tests {
         let set = Some(v1::SyncSet { members: vec!["pg2".into()], k: 1, ..Default::default() });
         let mut seen = v1::ExplainResponse {
             operation: Some(v1::Operation { from: "pg1".into(), ..Default::default() }),
-            role: Some(v1::Role { set, ..Default::default() }),
+            role: Some(v1::Role { set, holder: "pg1".into(), ..Default::default() }),
             health: Some(v1::ServiceHealth { service, writes, instances, ..Default::default() }),
             ..Default::default()
         };
@@ -436,6 +445,8 @@ mod tests {
             assert!(text.starts_with("orders is DOWN") && text.contains("split brain"), "{text}");
             assert_eq!(text.contains("approve orders 0 --reason ...\n"), has_hook, "{text}");
         }
+        seen.role = Some(v1::Role::default());
+        assert!(!expects_proof(&seen, "pg1", &Default::default()), "the fence has no holder");
     }
 
     #[test]

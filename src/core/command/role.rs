@@ -352,6 +352,15 @@ pub enum RoleCommand {
         #[n(0)]
         timeline: u32,
     },
+    /// Whether all commits of the primary of this epoch wait for its sync set, as its agent reports.
+    #[n(35)]
+    #[serde(skip)]
+    RecordProtection {
+        #[n(0)]
+        epoch: Epoch,
+        #[n(1)]
+        are_protected: bool,
+    },
 }
 
 impl RoleCommand {
@@ -388,9 +397,10 @@ impl RoleCommand {
             | Self::CastVote { .. } => REGIONS_LEVEL,
             Self::RecordHistory { .. } => ENGINES_LEVEL,
             Self::ChooseRelays { .. } => RELAYS_LEVEL,
-            Self::FenceFormer { .. } | Self::OutwaitFormer { .. } | Self::SkipTimeline { .. } => {
-                EVIDENCE_LEVEL
-            }
+            Self::FenceFormer { .. }
+            | Self::OutwaitFormer { .. }
+            | Self::SkipTimeline { .. }
+            | Self::RecordProtection { .. } => EVIDENCE_LEVEL,
             Self::PlanToRegion { .. } => ANNEX_LEVEL,
             Self::HoldBack { .. } => DRILLS_LEVEL,
             Self::CloseRoutes { .. } => DRAIN_LEVEL,
@@ -422,6 +432,7 @@ impl RoleCommand {
             Self::RecordHistory { .. } => "role.history",
             Self::ChooseRelays { .. } => "role.relays",
             Self::SkipTimeline { .. } => "role.timeline",
+            Self::RecordProtection { .. } => "role.commits",
             Self::RecordPromotion { .. } => "role.promoted",
             Self::AdvanceOperation { .. } => "operation.advance",
             Self::OpenApproval { .. } | Self::AskPeople { .. } => "approval.open",

@@ -124,7 +124,8 @@ impl Facts {
 
     /// The loss to name for a role change away from `primary`, for which the log has computed `loss`. The
     /// receipts of standbys prove nothing about commits that did not wait for them, for example under
-    /// `synchronous_commit = off`. So the loss is unknown if the primary has reported such commits.
+    /// `synchronous_commit = off`. So the loss is unknown if the primary has reported such commits. The log
+    /// knows that too, except below feature level 20 and for a report that arrives after the fence.
     pub fn loss_to_name(
         &self,
         service: &ServiceName,

@@ -44,6 +44,8 @@ pub(super) fn close(health: &Health<'_>, decision: &mut Decision) {
         };
         let is_whole = |it: &MeasuredLoss| {
             let is_its = it.operation == Some(*id) && it.instance == *from;
+            // A copy of the old primary's volume lacks the commits that came after it was taken.
+            let is_its = is_its && (is_original || open.disk.is_none());
             is_its && it.discarded.count == 0 && !it.discarded.is_partial
         };
         let row = state.operations().get(&(name.clone(), *id));

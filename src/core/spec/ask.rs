@@ -3,7 +3,7 @@
 use minicbor::{Decode, Encode};
 
 use super::{Policy, Scope, ServiceSpec};
-use crate::id::InstanceName;
+use crate::id::{InstanceName, Locality};
 
 /// Each choice asks wherever the one before it does.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
@@ -27,6 +27,17 @@ impl Policy {
     /// The value of `ask_before_failover`.
     pub fn asks_before(&self) -> AskBefore {
         self.ask_before_failover.unwrap_or_default()
+    }
+}
+
+impl Scope {
+    /// Whether a failover between these places stays within this scope.
+    pub fn includes(self, from: &Locality, to: &Locality) -> bool {
+        match self {
+            Self::Any => true,
+            Self::Region => from.region == to.region,
+            Self::Zone => from.region == to.region && from.zone == to.zone,
+        }
     }
 }
 

@@ -51,7 +51,7 @@ impl Look<'_> {
             OnViolation::Refuse => false,
         };
         if !asks && !lacks_only_yes {
-            return Err(None);
+            return Err(self.role.holder.is_none().then(|| reason!(former_primary_refused, why)));
         }
         if let (Some(owed), Some(holder)) = (case.owed, &self.role.holder)
             && owed.loss != Loss::NOTHING
@@ -101,6 +101,9 @@ impl Look<'_> {
     pub(super) fn awaited_yes(&self, case: &Case<'_>, candidate: &InstanceName) -> Option<Reason> {
         case.lacks_yes(candidate).then(|| match case.staged.and_then(|it| it.down.as_ref()) {
             Some(area) => reason!(drill_asks, area),
+            None if case.is_beyond_former(self.spec.policy.max_failover_scope, candidate) => {
+                OUT_OF_SCOPE
+            }
             None => reason!(policy_asks, when = self.spec.policy.asks_before()),
         })
     }
@@ -162,7 +165,14 @@ impl Look<'_> {
                 let proof = reason!(proof_by_hard_rpo, candidate, rpo_ms);
                 reason!(ask_bounded_promotion, candidate, why, proof)
             }
-            (None, None) => reason!(ask_promotion, candidate, why, likely),
+            // G3: no later proof can bound this loss, so the approval is all that is missing.
+            (None, None) => match case.out(candidate).ok().filter(|_| self.role.holder.is_none()) {
+                Some(out) => {
+                    let proof = reason!(former_primary_fenced, out);
+                    reason!(ask_fenced_promotion, candidate, why, proof)
+                }
+                None => reason!(ask_promotion, candidate, why, likely),
+            },
         };
         let said = format!("requesting approval: {text}");
         let (loss, candidate) = (case.loss(candidate), candidate.clone());
@@ -176,7 +186,8 @@ impl Look<'_> {
                 said,
             );
         }
-        let is_far = self.spec.instance(&candidate).is_some_and(|one| !self.in_scope(one));
+        let is_far = self.spec.instance(&candidate).is_some_and(|one| !self.in_scope(one))
+            || case.is_beyond_former(self.spec.policy.max_failover_scope, &candidate);
         let overrides = [
             (Override::LossBound, case.complete(&candidate, loss).is_err()),
             (Override::Scope, is_far),

@@ -197,10 +197,17 @@ impl<'l> Look<'l> {
             let asked_for = asked == Some(&it.spec.name) && !is_provisional;
             let rank = self.data_rank(&it.spec.name, it.position);
             let is_holder = self.role.holder.as_ref() == Some(&it.spec.name);
+            // Without a holder there is no `home`, and distances count from the former primary.
+            let is_near = |scope| {
+                case.as_ref().is_none_or(|case| !case.is_beyond_former(scope, &it.spec.name))
+            };
             Reverse((
                 !self.is_barred(&it.spec.name),
                 asked_for,
-                case.as_ref().is_none_or(|case| !case.lacks_yes(&it.spec.name)),
+                (
+                    case.as_ref().is_none_or(|case| !case.lacks_yes(&it.spec.name)),
+                    is_near(self.spec.policy.max_failover_scope),
+                ),
                 !self.memory.outlook.hopeless.contains(&it.spec.name),
                 !self.differs(&it.spec.name),
                 !self.view.state.is_closed(&it.spec.locality)
@@ -215,7 +222,7 @@ impl<'l> Look<'l> {
                     || self.cooling_down(&it.spec.name).is_none(),
                 // Without any evidence, the holder is the last choice that was made by the data.
                 is_holder == rank.is_unseen(),
-                preference(self.spec, home, it.spec),
+                (is_near(Scope::Region), preference(self.spec, home, it.spec)),
             ))
         });
         found
@@ -314,13 +321,9 @@ pub(in crate::decide) fn is_in_scope(
     home: Option<&InstanceSpec>,
     candidate: &InstanceSpec,
 ) -> bool {
-    let Some(from) = home.map(|one| &one.locality) else { return true };
-    let to = &candidate.locality;
-    match spec.policy.max_failover_scope {
-        Scope::Any => true,
-        Scope::Region => from.region == to.region,
-        Scope::Zone => from.region == to.region && from.zone == to.zone,
-    }
+    home.is_none_or(|home| {
+        spec.policy.max_failover_scope.includes(&home.locality, &candidate.locality)
+    })
 }
 
 /// The position that a recruit's receipt names.

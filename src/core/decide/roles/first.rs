@@ -13,6 +13,7 @@ impl Look<'_> {
     /// The first primary: the instance that is out of recovery; else the one that is furthest, and of those
     /// the highest priority.
     pub(super) fn first(&mut self) -> Action {
+        self.note_writer();
         // A pause forbids a change of the primary. After a restore of the nodes, the one instance with a
         // primary's data only keeps its role, and would stop without the grant.
         let leading = self
@@ -72,7 +73,7 @@ impl Look<'_> {
             let why = format!("the position of {} is unknown", which.name);
             return Action::Wait(format!("no first primary yet: {why}"));
         }
-        let doubt = self.role.why_incomparable(self.spec, &declared.name);
+        let doubt = self.case(None).and_then(|case| case.why_incomparable(&declared.name));
         if let Some(wait) = doubt.as_ref().and_then(|why| self.cannot_request_approval(why)) {
             return wait;
         }

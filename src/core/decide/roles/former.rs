@@ -1,4 +1,4 @@
-//! The leader's part in replacing a former primary that does not report (protocol.md G1, G2).
+//! The leader's part in replacing a former primary that does not report (protocol.md G1, G2, G4).
 //!
 //! `apply` cannot measure time, so the wait after the detach is counted here. A new leader starts it again.
 
@@ -6,10 +6,12 @@ use std::collections::BTreeSet;
 
 use super::{Action, Look};
 use crate::command::{Command, RoleCommand};
-use crate::id::{InstanceName, Revision};
+use crate::id::{Epoch, InstanceName, Revision};
 use crate::lease::{Rules, since_shorter};
 use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
+use crate::role::Order;
+use crate::role::condition::ConditionKind;
 use crate::state::version::EVIDENCE_LEVEL;
 use crate::time::Reading;
 
@@ -33,9 +35,34 @@ impl Look<'_> {
         self.role.instances.keys().filter(streams).map(InstanceName::as_str).collect()
     }
 
-    /// The step that replaces the first grant, or `None` if the former primary reports or never existed.
+    /// G4: no primary can have followed one that accepted writes after the restore, unless an approver has
+    /// waived its fence. Its fencer stops it about a ttl after its agent has connected, so the leader
+    /// remembers what it saw.
+    pub(super) fn note_writer(&mut self) {
+        let accepts_writes = |name: &&InstanceName| {
+            let fact = self.view.facts.of(self.name, name).filter(|_| self.is_fresh(name));
+            fact.map(|it| &it.observation).is_some_and(|seen| {
+                let is_blocked = seen.condition(ConditionKind::CommitsWait).is_some()
+                    && !seen.senders.iter().any(|sender| sender.streams);
+                seen.serving != Epoch::NONE && !is_blocked
+            })
+        };
+        if let Some(writer) = self.role.instances.keys().find(accepts_writes) {
+            self.memory.writer = Some((self.view.state.incarnation().counter, writer.clone()));
+        }
+    }
+
+    fn has_accepted_writes(&self, name: &InstanceName) -> bool {
+        let incarnation = self.view.state.incarnation().counter;
+        self.memory.writer.as_ref().is_some_and(|(of, writer)| *of == incarnation && writer == name)
+    }
+
+    /// The step that replaces the first grant, or `None` if the latest primary reports or never existed.
     pub(super) fn fence_former(&self) -> Option<Action> {
-        self.case(None).filter(|case| case.lacks_former_primary())?;
+        let case = self.case(None).filter(|case| case.needs_former_fence())?;
+        if case.returned_primary().is_some_and(|it| self.has_accepted_writes(it)) {
+            return None;
+        }
         let wait = |why: &str| Some(Action::Wait(format!("no first primary yet: {why}")));
         if !self.has_facts || !self.role.instances.keys().all(|name| self.is_fresh(name)) {
             return wait("waiting for a current report from every agent");
@@ -55,7 +82,13 @@ impl Look<'_> {
                  {EVIDENCE_LEVEL}. Upgrade all coordinators"
             ));
         }
-        let reason = reason!(former_primary_unreported);
+        let reason = match case.lacks_former_primary() {
+            true => reason!(former_primary_unreported),
+            false => reason!(later_primary_possible, instances = case.possible_later_primaries()),
+        };
+        if self.role.paused.is_some() {
+            return wait(&format!("{reason}, and the service is paused"));
+        }
         let text = format!("{reason}; detaching the standbys");
         Some(self.propose(RoleCommand::FenceFormer { reason }, text))
     }
@@ -71,8 +104,22 @@ impl Look<'_> {
         self.memory.detached = Some(Detached { fence, standbys: standbys.clone(), since });
 
         let case = self.case(None)?;
-        if let Some(instance) = case.returned_primary() {
-            let reason = reason!(former_primary_returned, instance);
+        if !case.needs_former_fence() {
+            let returned = case.returned_primary();
+            let reason = returned.map_or(reason!(former_primary_data_back), |instance| {
+                reason!(former_primary_returned, instance)
+            });
+            let text = format!("{reason}; aborting the failover");
+            return Some(self.propose(RoleCommand::CloseFence { fence, reason }, text));
+        }
+        // An instance that joined after the fence has no order to detach, and is in no set of this fence.
+        let joined = self
+            .role
+            .instances
+            .iter()
+            .find(|(_, row)| row.data.is_some() && row.directive.order == Order::Wait);
+        if let Some((instance, _)) = joined {
+            let reason = reason!(former_fence_lacks_instance, instance);
             let text = format!("{reason}; aborting the failover");
             return Some(self.propose(RoleCommand::CloseFence { fence, reason }, text));
         }

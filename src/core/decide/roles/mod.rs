@@ -13,6 +13,7 @@
 //! holder, no fence ── verdict, candidates, policy ──> OpenFence(failover)
 //!                  └─ the same during a freeze, or if the policy asks ──> HoldBack, AskFirst
 //!                  └─ streams ───────> ChangeSet
+//!                  └─ commits skip the sync set, or no longer do ──> RecordProtection
 //!                  └─ only another region is left ──> PlanFailover ──> AskPeople
 //! announced ── the primary has checkpointed ──> OpenFence(switchover); or CloseFence
 //!           └─ the policy awaits routers ──> CloseRoutes ── they have left, or time is up ──> the same
@@ -166,6 +167,8 @@ struct Memory {
     takeover: Option<(Revision, Reading)>,
     /// The receipts of a fence without a holder.
     detached: Option<former::Detached>,
+    /// The incarnation in which an instance accepted writes before the first grant, and that instance.
+    writer: Option<(u64, crate::id::InstanceName)>,
     upkeep: upkeep::Memory,
     /// The faults of relays.
     relays: relays::Memory,
@@ -389,6 +392,9 @@ impl Look<'_> {
         }
         if self.role.holder.is_none() || self.is_of_another_life() {
             return self.outside().unwrap_or_else(|| self.first());
+        }
+        if let Some(action) = self.record_protection() {
+            return action;
         }
         let steps: [fn(&mut Self) -> Action; 7] = [
             |look| look.watch(),

@@ -7,6 +7,7 @@ use crate::reason;
 use crate::role::observe::Run;
 use crate::role::{FenceKind, Phase};
 use crate::spec::{Engine, Mode};
+use crate::state::version::EVIDENCE_LEVEL;
 use crate::time::Micros;
 
 /// An operation is over after this long, even if standbys are still missing; `explain` names those.
@@ -97,6 +98,23 @@ impl Look<'_> {
         let verdict =
             if waited < grace { Verdict::PrimaryRestarting } else { Verdict::PrimaryStalled };
         Finding { verdict, why }
+    }
+
+    /// Records in the log whether the primary's commits wait for its sync set, if that has changed.
+    pub(super) fn record_protection(&self) -> Option<Action> {
+        let primary = self.role.holder.as_ref().filter(|_| self.role.fence.is_none())?;
+        let are_protected = self.view.facts.commits_wait(self.name, primary)?;
+        let is_recorded =
+            self.spec.policy.mode == Mode::Quorum && self.view.state.level() >= EVIDENCE_LEVEL;
+        if !is_recorded || self.case(None)?.has_unprotected_commits() != are_protected {
+            return None;
+        }
+        let text = match are_protected {
+            true => reason!(commits_protected_again, primary),
+            false => reason!(commits_skip_standbys, primary),
+        };
+        let command = RoleCommand::RecordProtection { epoch: self.role.epoch, are_protected };
+        Some(Action::Do(Command::Role(self.name.clone(), command), text.to_string()))
     }
 
     /// S2 is promised only for commits that wait for the set. While a setting lowers that,

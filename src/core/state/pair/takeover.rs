@@ -77,7 +77,7 @@ fn may_take_over(rows: &Tables, pair: &Pair, lost: Side) -> Result<(), Reason> {
 fn why_outdated(rows: &Tables, pair: &Pair, open: &Takeover, now: WallMs) -> Option<Reason> {
     let site = &pair.spec.sites[open.lost];
     let (shown, (bound, _)) = (open.asked.loss.ms, loss_now(rows, pair, open.lost));
-    if rows.role_epoch(site) != open.role || open.is_automatic() && rows.is_serving(site) {
+    if granted_epoch(rows, site) != open.role || open.is_automatic() && rows.is_serving(site) {
         Some(reason!(site_has_primary, site))
     } else if open.asked.is_denied() {
         None
@@ -99,6 +99,15 @@ fn proof(rows: &Tables, pair: &Pair, open: &Takeover) -> Result<Reason, Reason> 
         return Ok(reason!(later_primary_is_shut));
     }
     case.proven_out().map(OutProof::reason)
+}
+
+/// The epoch of a site's role. A fence without a holder has an epoch of this incarnation too (G1), but no
+/// primary has led it, so a higher epoch would prove nothing about the former primary.
+fn granted_epoch(rows: &Tables, site: &ServiceName) -> Epoch {
+    let epoch = rows.role_epoch(site);
+    let has_holder = rows.roles().get(site).is_some_and(|role| role.holder.is_some());
+    let is_current = epoch.incarnation == rows.cluster().incarnation.counter;
+    if is_current && !has_holder { Epoch::NONE } else { epoch }
 }
 
 impl State {
@@ -137,7 +146,7 @@ fn new(draft: &Draft<'_>, pair: &Pair, lost: Side, reason: Reason) -> Takeover {
         answer: None,
         terms: Some(Box::new(terms)),
     };
-    let (role, by) = (rows.role_epoch(site), draft.by.to_string());
+    let (role, by) = (granted_epoch(rows, site), draft.by.to_string());
     Takeover { lost, role, by, reason, asked, stage: TakeoverStage::Asked }
 }
 

@@ -40,7 +40,7 @@ pub struct Aftermath {
     /// The bound of a loss that no operator has acknowledged.
     #[n(4)]
     pub loss: Option<Loss>,
-    /// Where the old primary of a waived fence may still run. `None` below [`EVIDENCE_LEVEL`].
+    /// Where the old primary ran. `None` below [`EVIDENCE_LEVEL`].
     #[n(5)]
     pub disk: Option<OldPrimaryDisk>,
 }
@@ -73,7 +73,7 @@ impl fmt::Debug for OldPrimary {
     }
 }
 
-/// The disk of an old primary whose end was not proved.
+/// The disk of an old primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum OldPrimaryDisk {
     /// The disk that the log had recorded for the instance at the grant.
@@ -82,6 +82,13 @@ pub enum OldPrimaryDisk {
     /// A copy had taken the instance's name before the grant (B3b), or the log has no record of that primary.
     #[n(1)]
     Unknown,
+}
+
+impl OldPrimaryDisk {
+    /// The disk of a primary that had this row at the end of its failover.
+    pub(super) fn of(row: Option<&InstanceRow>) -> Self {
+        row.filter(|row| row.doubt.is_none()).map_or(Self::Unknown, |row| Self::Known(row.disk))
+    }
 }
 
 impl Aftermath {
@@ -133,12 +140,8 @@ pub(super) fn open(
     }
     let old_primary =
         draft.rows().roles().get(name).and_then(|role| role.instances.get(from.name()?));
-    let disk = match old_primary {
-        _ if waived_by.is_none() || draft.level() < EVIDENCE_LEVEL => None,
-        _ if former_disk.is_some() => former_disk,
-        Some(instance) if instance.doubt.is_none() => Some(OldPrimaryDisk::Known(instance.disk)),
-        _ => Some(OldPrimaryDisk::Unknown),
-    };
+    let disk = (draft.level() >= EVIDENCE_LEVEL)
+        .then(|| former_disk.unwrap_or_else(|| OldPrimaryDisk::of(old_primary)));
     let mut record = record_of(draft, name);
     let all = record.aftermath.get_or_insert_default();
     if all.len() >= MAX_OPEN {

@@ -29,24 +29,6 @@ impl ServiceRole {
             declared => declared,
         }
     }
-
-    /// N16: why a first grant to `candidate` could discard newer data: another server has data, and one of
-    /// the two positions is unknown.
-    pub fn why_incomparable(&self, spec: &ServiceSpec, candidate: &InstanceName) -> Option<Reason> {
-        let own = self.instances.get(candidate)?.data?;
-        let is_compared = spec.engine == Engine::Driver && !own.out_of_recovery;
-        if !is_compared || leaves_out(Mutant::UnknownFirstAsks) {
-            return None;
-        }
-        let extents = self.instances.iter().filter_map(|(name, row)| {
-            Some((name, Extent::of(row.data?.position?))).filter(|it| it.1 != Extent::Empty)
-        });
-        let with_data: Vec<_> = extents.collect();
-        let unknown = with_data.iter().filter(|(_, extent)| *extent == Extent::Unknown);
-        let instances: Vec<_> = unknown.map(|(name, _)| name.as_str()).collect();
-        (with_data.len() > 1 && !instances.is_empty())
-            .then(|| reason!(positions_incomparable, instances))
-    }
 }
 
 impl Case<'_> {

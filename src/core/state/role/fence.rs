@@ -302,7 +302,10 @@ pub(super) fn close(
         return plan::give_up(draft, name, role, reason);
     }
     let open = this_fence(&role, fence)?;
-    crate::state::pair::may_close_fence(draft.rows(), name)?;
+    // Without a holder, the abort gives no primary its role back.
+    if role.holder.is_some() {
+        crate::state::pair::may_close_fence(draft.rows(), name)?;
+    }
     if let Some(proof) = holder_proof(&role) {
         let why = reason!(primary_has_ended, proof);
         return Err(rule(RoleRule::TooLate, why));

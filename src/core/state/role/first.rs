@@ -117,6 +117,11 @@ fn judge(
     let Some(own) = data(candidate) else {
         return Err(reason!(no_data_directory, candidate));
     };
+    // G4. The log cannot tell whether a primary is accepting writes, so the leader decides that case.
+    let instances = case.possible_later_primaries();
+    if !instances.is_empty() && !own.out_of_recovery {
+        return Err(reason!(later_primary_possible, instances));
+    }
     let others = role.instances.iter().filter(|(name, _)| *name != candidate);
     for (name, other) in others.filter_map(|(name, row)| Some((name, row.data?))) {
         if other.system != own.system {

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::judge::Case;
 use super::row::{Fence, FormerPrimary, Operation, ServiceRole};
-use super::{by_cluster, enter, fence, first, load, no_fence, out, rule, save, this_fence};
+use super::{by_cluster, enter, fence, first, later, load, no_fence, out, rule, save, this_fence};
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::limits::{LEAST_HOLD_MS, MAX_TEXT_BYTES};
 use crate::mutant::{Mutant, leaves_out};
@@ -22,7 +22,7 @@ use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::{Armed, FenceKind, Order, OutProof, Phase, SyncSet};
-use crate::spec::{Engine, Mode, TooFewSync};
+use crate::spec::{AskBefore, Engine, Mode, Scope, TooFewSync};
 use crate::state::describe::check_reason;
 use crate::state::journal::Draft;
 use crate::state::tables::Tables;
@@ -35,7 +35,7 @@ const VERDICT: &str = "PrimaryUnreported";
 pub(super) fn remember(rows: &Tables, name: &ServiceName, held_ms: u64) -> Option<FormerPrimary> {
     let (spec, role) = (&rows.services().get(name)?.spec, rows.roles().get(name)?);
     let case = Case::in_rows(rows, name, spec, role, None);
-    if case.level < EVIDENCE_LEVEL || spec.engine != Engine::Postgres {
+    if case.level < EVIDENCE_LEVEL || spec.engine == Engine::Exec {
         return None;
     }
     // A second restore can follow before any instance has become primary.
@@ -63,11 +63,13 @@ pub(super) fn remember(rows: &Tables, name: &ServiceName, held_ms: u64) -> Optio
         synchronous: is_protected.then_some(synchronous).filter(|_| case.owed.is_none()),
         wait_ms: last_ttl_ms.into_iter().fold(held_ms, u64::max),
         standby_disks: standbys.map(|(name, row)| (name.clone(), row.disk)).collect(),
+        promotable: later::promotable(spec),
+        locality: spec.instance(holder)?.locality.clone(),
     })
 }
 
 impl<'a> Case<'a> {
-    fn former(&self) -> Option<&'a FormerPrimary> {
+    pub(super) fn former(&self) -> Option<&'a FormerPrimary> {
         self.outs?.former.as_deref()
     }
 
@@ -96,7 +98,7 @@ impl<'a> Case<'a> {
     }
 
     /// The highest epoch in the data of any instance.
-    fn epoch_in_data(&self) -> Option<Epoch> {
+    pub(super) fn epoch_in_data(&self) -> Option<Epoch> {
         self.role.instances.keys().filter_map(|name| self.epoch_in_data_of(name)).max()
     }
 
@@ -115,11 +117,16 @@ impl<'a> Case<'a> {
         self.former().filter(|former| self.epoch_in_data() <= Some(former.epoch))
     }
 
-    /// An instance whose data are those of the latest known primary.
+    /// An instance whose data are those of the latest known primary. A copy of its volume on another disk
+    /// does not count, because the original may still be running.
     pub fn returned_primary(&self) -> Option<&'a InstanceName> {
         let latest = self.epoch_in_data().max(self.former().map(|former| former.epoch));
         self.role.instances.iter().find_map(|(name, row)| {
-            (row.data?.out_of_recovery && self.epoch_in_data_of(name) == latest).then_some(name)
+            let is_copy = self
+                .last_known_primary()
+                .is_some_and(|known| (&known.instance, known.disk) != (name, row.disk));
+            let is_latest = row.data?.out_of_recovery && self.epoch_in_data_of(name) == latest;
+            (is_latest && (!is_copy || leaves_out(Mutant::CopyIsNoFormerPrimary))).then_some(name)
         })
     }
 
@@ -134,6 +141,41 @@ impl<'a> Case<'a> {
             && self.returned_primary().is_none()
             && !self.last_known_primary().is_some_and(reports)
             && !leaves_out(Mutant::FormerPrimaryFenced)
+    }
+
+    /// G1 and G4: whether the first grant must give way to a failover.
+    pub fn needs_former_fence(&self) -> bool {
+        self.lacks_former_primary() || !self.possible_later_primaries().is_empty()
+    }
+
+    /// The instance that a fence without a holder replaces, if the log can name exactly one.
+    fn unreported_primary(&self) -> Option<&'a InstanceName> {
+        let known = self.last_known_primary().map(|former| &former.instance);
+        match self.possible_later_primaries()[..] {
+            [] => known,
+            [only] if !self.lacks_former_primary() => Some(only),
+            _ => None,
+        }
+    }
+
+    /// Under a fence without a holder: whether `candidate` is beyond `scope`, seen from the former primary.
+    pub(crate) fn is_beyond_former(&self, scope: Scope, candidate: &InstanceName) -> bool {
+        let former = self.last_known_primary().filter(|_| self.role.holder.is_none());
+        former
+            .zip(self.spec.instance(candidate))
+            .is_some_and(|(former, to)| !scope.includes(&former.locality, &to.locality))
+    }
+
+    /// H9 for a fence without a holder: whether the policy lets no automatic failover promote `candidate`.
+    pub(super) fn asks_before_replacing_former(&self, candidate: &InstanceName) -> bool {
+        let policy = &self.spec.policy;
+        self.is_beyond_former(policy.max_failover_scope, candidate)
+            || match policy.asks_before() {
+                AskBefore::Never => false,
+                AskBefore::LeavesRegion => self.is_beyond_former(Scope::Region, candidate),
+                AskBefore::LeavesZone => self.is_beyond_former(Scope::Zone, candidate),
+                AskBefore::Always => true,
+            }
     }
 
     /// How long the leader must wait after the last standby has detached.
@@ -151,7 +193,7 @@ impl<'a> Case<'a> {
     /// G2: a fence without a holder grants nothing before its wait, not even by an approval. Nor does it
     /// replace a primary that has returned.
     pub(super) fn is_former_awaited(&self) -> Result<(), Reason> {
-        match (&self.role.holder, self.returned_primary()) {
+        match (&self.role.holder, self.returned_primary().filter(|_| !self.needs_former_fence())) {
             (Some(_), _) => Ok(()),
             (None, Some(instance)) => Err(reason!(former_primary_returned, instance)),
             (None, None) => self.outwaited().map(drop).ok_or(reason!(former_primary_not_awaited)),
@@ -164,8 +206,19 @@ impl<'a> Case<'a> {
         disks.is_some_and(|(row, original)| row.disk == *original)
     }
 
-    /// G2: OUT for a fence without a holder.
+    /// OUT for a fence without a holder. Nothing proves the end of a primary that the log does not know (G4).
     pub(super) fn former_out(&self) -> Result<OutProof, Reason> {
+        let instances = self.possible_later_primaries();
+        if instances.is_empty() {
+            return self.last_known_out();
+        }
+        let earlier = self.last_known_out().err().filter(|_| self.lacks_former_primary());
+        let reasons = earlier.into_iter().chain([reason!(later_primary_may_run, instances)]);
+        Err(reason!(several, reasons = Vec::from_iter(reasons)))
+    }
+
+    /// G2.
+    fn last_known_out(&self) -> Result<OutProof, Reason> {
         let former = self.last_known_primary().ok_or(reason!(former_primary_unknown))?;
         let instance = &former.instance;
         let needed = former.depends_on.as_ref().ok_or(reason!(former_primary_alone, instance))?;
@@ -182,7 +235,8 @@ impl<'a> Case<'a> {
     /// G3: the set whose receipts prove COMPLETE. Any one of its members may have acknowledged the last
     /// commit.
     fn former_set(&self, revision: Revision) -> Option<SyncSet> {
-        let former = self.last_known_primary()?;
+        let former =
+            self.last_known_primary().filter(|_| self.possible_later_primaries().is_empty())?;
         let members = former.synchronous.clone()?;
         let are_original = members.iter().all(|name| self.is_original_standby(former, name));
         are_original.then_some(SyncSet { epoch: former.epoch, revision, members, k: 1 })
@@ -201,7 +255,7 @@ pub(super) fn open(
     no_fence(&role)?;
     fence::not_paused(draft, &role)?;
     let case = Case::in_rows(draft.rows(), name, &service.spec, &role, None);
-    if role.holder.is_some() || !case.lacks_former_primary() {
+    if role.holder.is_some() || !case.needs_former_fence() {
         return Err(rule(RoleRule::WrongPhase, reason!(former_primary_reports)));
     }
     first::are_comparable(draft, &service.spec, &role)
@@ -211,13 +265,17 @@ pub(super) fn open(
         return Err(rule(RoleRule::NotAdopted, reason!(of_later_incarnation)));
     }
     let kind = FenceKind::Failover { verdict: VERDICT.to_owned(), to: None };
-    let from = case.last_known_primary().map(|former| former.instance.clone());
+    let from = case.unreported_primary().cloned();
     let mut row: Operation = fence::new_operation(draft, kind.clone(), from, reason.clone());
     enter(draft, &mut row, Phase::Fence);
-    role.uncovered_sets = Vec::from_iter(case.former_set(fence));
+    let (set, latest) = (case.former_set(fence), case.latest_primary());
+    role.uncovered_sets = Vec::from_iter(set);
     detach_all(&mut role, epoch, kind);
     save(draft, name, role);
-    out::change(draft, name, |row| row.unused_epoch = Some(epoch));
+    out::change(draft, name, |row| {
+        row.unused_epoch = Some(epoch);
+        row.former = latest.map(Box::new).or(row.former.take());
+    });
     draft.set_operation(&(name.clone(), fence), Some(row));
     fence::forget_oldest(draft, name);
     draft.note("role.fenced", name.as_str(), &reason, reason!(standbys_detach, fence));

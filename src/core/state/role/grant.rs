@@ -15,7 +15,7 @@ use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::{CompleteProof, FenceKind, HolderInstant, Loss, OutProof, Phase, SyncSet};
-use crate::spec::{Mode, ServiceSpec};
+use crate::spec::{Mode, Scope, ServiceSpec};
 use crate::state::annex;
 use crate::state::journal::Draft;
 use crate::state::service::{Life, Service};
@@ -42,8 +42,13 @@ pub(super) fn grant(
     let mut row = operation_in(draft, &key, Phase::Promote)?;
     let Judged { out, complete, out_by, open } = judge(draft, &service.spec, &role, &row, &bid)?;
     let Bid { candidate, loss, approval } = bid;
-    let is_abroad =
-        role.holder.as_ref().is_some_and(|from| !service.spec.is_near(from, &candidate));
+    let case = Case::in_rows(draft.rows(), name, &service.spec, &role, None);
+    let is_abroad = case.is_beyond_former(Scope::Region, &candidate)
+        || role.holder.as_ref().is_some_and(|from| !service.spec.is_near(from, &candidate));
+    let former_disk = role.holder.is_none().then(|| {
+        let known = case.former().zip(row.from.as_ref()).and_then(|(it, from)| it.disk_of(from));
+        known.map_or(OldPrimaryDisk::Unknown, OldPrimaryDisk::Known)
+    });
     let annex = draft.rows().annexes().get(name).cloned().unwrap_or_default();
     let is_chosen = approval.is_some()
         || leaves_out(Mutant::LiftIsChosen)
@@ -73,11 +78,7 @@ pub(super) fn grant(
     }
     renew_sets(draft, &service.spec, &mut role, &candidate, recruits);
     holder::followed(draft, name, role.epoch, out_by);
-    let mut former_disk = None;
     if role.holder.is_none() {
-        let case = Case::in_rows(draft.rows(), name, &service.spec, &role, None);
-        let known = case.last_known_primary().map(|former| OldPrimaryDisk::Known(former.disk));
-        former_disk = Some(known.unwrap_or(OldPrimaryDisk::Unknown));
         mark_established(draft, &service);
     }
     take_role(draft, name, role, candidate);

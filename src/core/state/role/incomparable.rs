@@ -1,16 +1,48 @@
 //! The first grant among servers behind a driver whose data cannot be compared (protocol.md N16).
 
+use super::judge::Case;
 use super::{fence, first, load};
 use crate::id::{InstanceName, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
+use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
 use crate::role::FenceKind;
+use crate::role::lineage::Extent;
+use crate::spec::Engine;
 use crate::state::describe::clipped;
 use crate::state::journal::Draft;
 use crate::state::version::EVIDENCE_LEVEL;
 
 /// The verdict of the failover that N16 opens.
 const POSITIONS_UNKNOWN: &str = "PositionsUnknown";
+
+impl Case<'_> {
+    /// N16: why a first grant to `candidate` could discard newer data.
+    pub fn why_incomparable(&self, candidate: &InstanceName) -> Option<Reason> {
+        let own = self.role.instances.get(candidate)?.data?;
+        let is_compared = self.spec.engine == Engine::Driver && !own.out_of_recovery;
+        if !is_compared || leaves_out(Mutant::UnknownFirstAsks) {
+            return None;
+        }
+        let extents = self.role.instances.iter().filter_map(|(name, row)| {
+            Some((name, Extent::of(row.data?.position?))).filter(|it| it.1 != Extent::Empty)
+        });
+        let with_data: Vec<_> = extents.collect();
+        let unknown = with_data.iter().filter(|(_, extent)| *extent == Extent::Unknown);
+        let instances: Vec<_> = unknown.map(|(name, _)| name.as_str()).collect();
+        if with_data.len() > 1 && !instances.is_empty() {
+            return Some(reason!(positions_incomparable, instances));
+        }
+        let former = self.former()?;
+        let disk = self.role.instances.get(&former.instance).map(|row| row.disk);
+        if disk != Some(former.disk) {
+            return Some(reason!(former_primary_unreported));
+        }
+        with_data.is_empty().then_some(reason!(all_servers_empty))
+    }
+}
 
 /// The first grant. N16: if the servers' data cannot be compared, the same entry opens a failover, so that
 /// `candidate` is never told to lead under this grant. That failover has no loss bound, and therefore needs
@@ -21,8 +53,9 @@ pub(super) fn grant_first(
     candidate: InstanceName,
 ) -> Result<Reply, Rejection> {
     let (service, role) = load(draft, name)?;
+    let case = Case::in_rows(draft.rows(), name, &service.spec, &role, None);
     let is_first = draft.level() >= EVIDENCE_LEVEL && role.holder.is_none();
-    let Some(why) = role.why_incomparable(&service.spec, &candidate).filter(|_| is_first) else {
+    let Some(why) = case.why_incomparable(&candidate).filter(|_| is_first) else {
         return first::grant(draft, name, candidate);
     };
     fence::not_paused(draft, &role)?;

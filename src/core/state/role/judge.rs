@@ -396,12 +396,12 @@ impl<'a> Case<'a> {
     /// H9: whether the policy or a drill wants a yes for this candidate, and has none.
     pub fn lacks_yes(&self, candidate: &InstanceName) -> bool {
         let region = self.spec.instance(candidate).map(|one| one.locality.region.as_str());
-        let Some(holder) = self.role.holder.as_ref().filter(|it| *it != candidate) else {
-            return false;
+        let asks = match &self.role.holder {
+            Some(holder) if holder == candidate => return false,
+            Some(holder) => self.spec.asks_between(holder, candidate),
+            None => self.role.fence.is_some() && self.asks_before_replacing_former(candidate),
         };
-        let by_policy = self.is_unbidden
-            && self.spec.asks_between(holder, candidate)
-            && self.allowed_region != region;
+        let by_policy = self.is_unbidden && asks && self.allowed_region != region;
         (by_policy || self.staged.is_some_and(|it| it.asks && it.down.is_some()))
             && !self.approval.is_some_and(|it| it.is_granted() && it.candidate == *candidate)
             && !leaves_out(Mutant::PolicyAsks)

@@ -36,6 +36,9 @@ impl Case<'_> {
         match self.complete(candidate, Loss::default()) {
             // A policy that accepts any loss has none proved away.
             Ok(CompleteProof::WithinBound | CompleteProof::Approved) | Err(_) => {}
+            Ok(CompleteProof::Recruits) if self.may_lose_unprotected_commits() => {
+                return Loss::default();
+            }
             Ok(CompleteProof::Recruits | CompleteProof::First | CompleteProof::NoData) => {
                 return Loss::NOTHING;
             }

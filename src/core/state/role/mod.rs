@@ -34,6 +34,7 @@ mod incomparable;
 pub(super) mod invariants;
 pub mod judge;
 mod last_copy;
+mod later;
 pub(super) mod life;
 mod loss;
 mod operation;
@@ -50,6 +51,7 @@ pub mod row;
 mod set;
 pub mod source;
 mod start;
+mod unprotected;
 pub(super) mod vote;
 mod witnesses;
 
@@ -137,6 +139,9 @@ pub(super) fn run(
             relays::choose(draft, name, epoch, relays, &reason)
         }
         RoleCommand::SkipTimeline { timeline } => grant::skip_timeline(draft, name, timeline),
+        RoleCommand::RecordProtection { epoch, are_protected } => {
+            unprotected::record(draft, name, epoch, are_protected)
+        }
         RoleCommand::RecordHistory { epoch, history } => {
             engines::record_history(draft, name, epoch, history)
         }

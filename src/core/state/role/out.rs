@@ -53,6 +53,10 @@ pub struct OutRow {
     #[n(6)]
     #[serde(skip)]
     pub unused_epoch: Option<Epoch>,
+    /// The entry since which commits are known to skip the sync set.
+    #[n(7)]
+    #[serde(skip)]
+    pub unprotected_since: Option<Revision>,
 }
 
 /// Runs of a fencer whose end the log has not seen. One of them may go on, on a copy of the host.
@@ -201,9 +205,11 @@ pub(super) fn forget(draft: &mut Draft<'_>, name: &ServiceName) {
 /// The service has a primary again, so the one from before a restore no longer matters.
 pub(super) fn forget_former(draft: &mut Draft<'_>, name: &ServiceName) {
     let row = draft.rows().outs().get(name);
-    if row.is_some_and(|row| row.former.is_some() || row.unused_epoch.is_some()) {
-        forget(draft, name);
-    }
+    let Some(row) = row.filter(|row| row.former.is_some() || row.unused_epoch.is_some()) else {
+        return;
+    };
+    let kept = OutRow { unprotected_since: row.unprotected_since, ..OutRow::default() };
+    draft.set_out(name, Some(kept).filter(|row| *row != OutRow::default()));
 }
 
 /// A start is accepted; `role` is the row before it. If it brings another fencer to the holder, the limit

@@ -12,11 +12,12 @@
 //!                                          └─ b covers its set ─────── c: holds what b holds
 //! ```
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
+use super::aftermath::OldPrimaryDisk;
 use super::holder::LastRenewal;
 use super::judge::Case;
 use super::row::ServiceRole;
@@ -25,7 +26,7 @@ use crate::mutant::{Mutant, leaves_out};
 use crate::role::{CompleteProof, Loss, OutProof, SyncSet};
 use crate::state::journal::Draft;
 use crate::state::tables::Tables;
-use crate::state::version::LOSS_LEVEL;
+use crate::state::version::{EVIDENCE_LEVEL, LOSS_LEVEL};
 
 /// What the grants since the last covered set have left open.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -44,6 +45,11 @@ pub struct Owed {
     /// its own disk, until another one acts.
     #[n(3)]
     pub whole: Option<Whole>,
+    /// Where each instance in `unproven` ran, because a receipt from a new host proves nothing about it.
+    /// `None` below [`EVIDENCE_LEVEL`], and if there is no such instance.
+    #[n(4)]
+    #[serde(skip)]
+    pub unproven_disks: Option<BTreeMap<InstanceName, OldPrimaryDisk>>,
 }
 
 /// An instance that holds everything.
@@ -79,17 +85,22 @@ pub(super) fn by_grant(
             _ => case.loss(candidate),
         };
         let mut unproven: BTreeSet<_> = case.unproven().cloned().collect();
-        if out == OutProof::Approved && case.proven_out().is_err() {
-            unproven.extend(case.role.holder.clone());
+        let mut disks = case.owed.and_then(|owed| owed.unproven_disks.clone()).unwrap_or_default();
+        let is_waived = out == OutProof::Approved && case.proven_out().is_err();
+        if let Some(holder) = case.role.holder.as_ref().filter(|_| is_waived) {
+            unproven.insert(holder.clone());
+            disks.insert(holder.clone(), OldPrimaryDisk::of(case.role.instances.get(holder)));
         }
         unproven.remove(candidate);
+        disks.retain(|name, _| unproven.contains(name) && case.level >= EVIDENCE_LEVEL);
+        let unproven_disks = Some(disks).filter(|disks| !disks.is_empty());
         let before = case.owed.map_or_else(Vec::new, |owed| owed.before.clone());
         // Sets that ask for the same receipts are one, so that a service whose primaries end one after the
         // other does not collect them without end.
         let mut known = BTreeSet::new();
         let mut sets: Vec<_> = case.open_sets().into_iter().cloned().collect();
         sets.retain(|set| known.insert((set.members.clone(), set.k)));
-        (Owed { loss, unproven, before, whole: case.whole_if_replaced() }, sets)
+        (Owed { loss, unproven, before, whole: case.whole_if_replaced(), unproven_disks }, sets)
     })
 }
 
@@ -149,7 +160,8 @@ impl<'a> Case<'a> {
     }
 
     /// Former primaries that may still run: an approval stood in for their end, and they have given no
-    /// receipt of this fence since. What they acknowledge needs a set, and those of before may be revoked.
+    /// receipt of this fence from their own disk since. What they acknowledge needs a set, and those of
+    /// before may be revoked.
     pub(super) fn unproven(&self) -> impl Iterator<Item = &'a InstanceName> + use<'a> {
         let receipts = self.role.fence.as_ref().map(|fence| &fence.receipts);
         let role: &'a ServiceRole = self.role;
@@ -160,6 +172,13 @@ impl<'a> Case<'a> {
             former.peek().is_some() && former.all(|set| set.is_met_by(sound()))
         });
         let names = self.owed.filter(|_| !revoked).into_iter().flat_map(|owed| &owed.unproven);
-        names.filter(move |name| receipts.is_none_or(|receipts| !receipts.contains_key(*name)))
+        let disks = self.owed.and_then(|owed| owed.unproven_disks.as_ref());
+        names.filter(move |name| {
+            let disk = disks.and_then(|disks| disks.get(*name));
+            let is_original = disk
+                .zip(role.instances.get(*name))
+                .is_none_or(|(disk, row)| *disk == OldPrimaryDisk::Known(row.disk));
+            !(is_original && receipts.is_some_and(|receipts| receipts.contains_key(*name)))
+        })
     }
 }

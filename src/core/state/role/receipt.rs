@@ -8,9 +8,10 @@ use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
+use crate::role::lineage::Extent;
 use crate::role::{DirectiveNumber, Proof, Receipt};
 use crate::state::journal::Draft;
-use crate::state::version::PREPARE_LEVEL;
+use crate::state::version::{EVIDENCE_LEVEL, PREPARE_LEVEL};
 
 pub(super) fn record(
     draft: &mut Draft<'_>,
@@ -47,8 +48,16 @@ pub(super) fn record(
         data.generation = receipt.generation;
         data.position = receipt.position.or(data.position);
         data.epoch = data.position.map_or(data.epoch, |position| data.epoch.max(position.epoch));
+        // G4: under a fence without a holder, the data of a stopped primary become a standby's.
+        data.out_of_recovery &= role.holder.is_some();
     }
-    let end = receipt.position.map_or(Reason::NONE, |position| reason!(at_position, position));
+    let is_placed = |position| {
+        !is_volatile || draft.level() < EVIDENCE_LEVEL || Extent::of(position) != Extent::Unknown
+    };
+    let end = receipt.position.map_or(Reason::NONE, |position| match is_placed(position) {
+        true => reason!(at_position, position),
+        false => reason!(at_unknown_position),
+    });
     let how = if receipt.is_proven && !is_doubted { reason!(proven) } else { Reason::NONE };
     let outcome = reason!(receipt, proof = receipt.proof, end, how, fence = receipt.fence);
     let resigned = receipt.proof == Proof::Resigned && fence.uncut;

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::question::Terms;
 use crate::calendar::Span;
-use crate::id::{Epoch, InstanceName, Nonce, Revision, SessionId};
+use crate::id::{Epoch, InstanceName, Locality, Nonce, Revision, SessionId};
 use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
@@ -448,6 +448,13 @@ pub struct FormerPrimary {
     /// because the original may still stream from that primary.
     #[n(6)]
     pub standby_disks: BTreeMap<InstanceName, u64>,
+    /// The instances that a failover could promote, each with the standbys of which at least one would have
+    /// every commit that it acknowledged. That set is empty if commits may wait for no standby (G4).
+    #[n(7)]
+    pub promotable: BTreeMap<InstanceName, BTreeSet<InstanceName>>,
+    /// Where it ran. The scope of its failover is measured from there.
+    #[n(8)]
+    pub locality: Locality,
 }
 
 /// Of an instance whose start was admitted against its quarantine (B3b).

@@ -6,7 +6,7 @@ use crate::authz::{Principal, Role};
 use crate::command::{Command, Lapsed, RoleCommand, SessionCommand};
 use crate::id::Revision;
 use crate::reply::Reply;
-use crate::role::{CompleteProof, OutProof, Phase};
+use crate::role::{CompleteProof, FenceKind, OutProof, Phase};
 use crate::spec::{LossBound, Mode, Policy, Scope, SyncScope};
 use crate::state::role::judge::Case;
 use crate::state::role::plan;
@@ -177,6 +177,19 @@ pub fn a_denial_holds_against_the_policy_until_the_primary_renews() {
     bench.cut(&["a", "b"], false, 3_000);
     bench.cut(&["a", "b"], true, 3 * LIMIT_MS);
     assert_eq!(bench.holder(), "c");
+}
+
+#[test]
+fn an_operator_cannot_remove_the_denial_that_alone_stops_a_failover() {
+    let mut bench = Bench::in_two_regions(allows_the_hold);
+    bench.cut(&["a", "b"], true, 0);
+    bench.open_fence(FenceKind::Failover { verdict: "operator".into(), to: Some(name("c")) });
+    bench.run(3_000);
+    assert!(bench.terms().goes_on_alone);
+    assert_eq!(bench.vote("bob", Say::No), "");
+    assert!(!bench.state.may_redirect(&service(), None));
+    bench.run(3 * LIMIT_MS);
+    assert_eq!(bench.holder(), "a");
 }
 
 #[test]

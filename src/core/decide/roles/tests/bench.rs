@@ -351,7 +351,7 @@ impl Bench {
         std::mem::take(&mut self.proposed)
     }
 
-    fn decide_and_apply(&mut self) {
+    pub fn decide_and_apply(&mut self) {
         for command in self.decide().commands {
             let text = format!("{command:?}");
             let reply = self.apply_as(&Principal::cluster(), command);

@@ -1,20 +1,21 @@
-//! A restore of the coordinators, after which the former primary does not report (protocol.md G1 to G3).
+//! A restore of the coordinators, after which the former primary does not report (protocol.md G1 to G4).
 
 use regent_formats::Format;
 
 use super::abroad::refusal;
 use super::bench::*;
+use super::regions::over_regions;
 use super::summaries::Watched;
-use crate::agent::{Data, OnDisk};
+use crate::agent::{Data, Notebook, OnDisk};
 use crate::authz::Principal;
 use crate::command::{ClusterCommand, Command, Entry, Expect, RoleCommand, ServiceCommand};
 use crate::decide::summary::Writes;
-use crate::id::{Incarnation, Nonce, Revision};
-use crate::role::observe::Receiver;
+use crate::id::{Epoch, Incarnation, Nonce, Revision};
+use crate::role::observe::{Receiver, Run};
 use crate::role::{CompleteProof, HoldPromise, Loss, OutProof, Phase};
-use crate::spec::{CoordinatorLoss, Mode, OnViolation, ServiceSpec};
+use crate::spec::{AskBefore, CoordinatorLoss, Mode, OnViolation, ServiceSpec, SyncScope};
 use crate::state::State;
-use crate::state::role::question::Say;
+use crate::state::role::question::{Override, Say};
 use crate::state::version::EVIDENCE_LEVEL;
 use crate::time::WallMs;
 
@@ -90,7 +91,7 @@ fn needs_a_waiver(mut bench: Bench, because: &str) {
 }
 
 #[test]
-fn new_hosts_under_the_names_of_the_primary_and_a_standby_prove_nothing() {
+pub fn new_hosts_under_the_names_of_the_primary_and_a_standby_prove_nothing() {
     let mut bench = Bench::established(spec(Mode::Quorum));
     bench.restore(bench.state.clone(), &["b"]);
     for (who, disk) in [("a", 11), ("c", 13)] {
@@ -139,6 +140,7 @@ fn in_lease_mode_the_loss_is_unknown_and_needs_an_approval() {
     let mut bench = holding(&["b"], |_| {}).restored_with_only(&["b", "c"]);
     bench.run(LONG_MS);
     assert_eq!((bench.holder(), bench.asked().loss), ("", Loss::default()));
+    assert_eq!(bench.asked().question.code(), Some("ask_fenced_promotion"));
     assert_eq!(bench.vote("bob", Say::Yes), "");
     bench.quiesce();
     assert_eq!((bench.open(), bench.operation().out), (vec!["b"], Some(OutProof::Lapsed)));
@@ -154,8 +156,10 @@ pub fn a_hold_without_witnesses_needs_a_waiver_also_if_the_policy_accepts_any_lo
 }
 
 #[test]
-pub fn a_removed_standby_may_keep_the_former_primary_running() {
-    let bench = holding(&["b", "c"], |_| {}).restored_with_only(&["b"]);
+fn a_removed_standby_may_keep_the_former_primary_running() {
+    let mut bench = holding(&["b", "c"], |_| {}).restored_with_only(&["b"]);
+    bench.run(LONG_MS);
+    assert_eq!(bench.operation().from, None, "either a or c may be the primary");
     needs_a_waiver(bench, "c did not detach");
 }
 
@@ -222,15 +226,251 @@ fn a_former_primary_that_has_stopped_and_reports_needs_no_failover() {
     assert_eq!(bench.proposals(), ["GrantFirst"]);
 }
 
+/// `a` is the primary of the backup, and has stopped. Then `b` was promoted, and the coordinators were lost.
+fn restored_after_a_failover(on_violation: OnViolation) -> Bench {
+    let mut bench = Bench::established(spec(Mode::Lease));
+    let backup = bench.state.clone();
+    bench.allow_loss();
+    bench.cut(&["a"], true, 30_000);
+    assert_eq!(bench.vote("bob", Say::YesUnproven), "");
+    bench.quiesce();
+    assert_eq!(bench.open(), ["b"]);
+    bench.restore(backup, &["a"]);
+    let mut spec = spec(Mode::Lease);
+    spec.policy.loss_bound.on_violation = on_violation;
+    bench.put(spec);
+    bench
+}
+
+#[test]
+pub fn a_stopped_primary_needs_a_waiver_if_a_removed_instance_may_have_replaced_it() {
+    for on_violation in [OnViolation::Ask, OnViolation::Accept] {
+        let mut bench = restored_after_a_failover(on_violation);
+        bench.declare_only(&["a"]);
+        bench.run(LONG_MS);
+        assert_eq!(bench.holder(), "");
+        assert_eq!(bench.asked().loss, Loss::default());
+        needs_a_waiver(bench, "b, c may have become primary");
+    }
+}
+
+#[test]
+fn in_quorum_mode_a_removed_instance_of_another_region_may_have_been_primary() {
+    let mut bench = Bench::established(over_regions(SyncScope::Region));
+    let backup = bench.state.clone();
+    bench.allow_loss();
+    super::problems::waive(&mut bench);
+    assert_eq!(bench.holder(), "c");
+    bench.restore(backup, &["a", "b"]);
+    bench.declare_only(&["a", "b"]);
+    needs_a_waiver(bench, "c may have become primary");
+}
+
+#[test]
+fn an_empty_host_under_the_name_of_a_later_primary_proves_nothing() {
+    let mut bench = restored_after_a_failover(OnViolation::Ask);
+    bench.declare_only(&["a", "b"]);
+    let host = bench.agents.get_mut("b").unwrap();
+    (host.notebook, host.world.run) =
+        (Notebook { boot: 1, disk: 12, ..Notebook::default() }, Run::Down);
+    (host.world.data, host.world.open, host.cut) = (Data::Empty, false, false);
+    bench.open_again("b", 0, None);
+    needs_a_waiver(bench, "b, c may have become primary");
+}
+
+#[test]
+fn an_old_copy_under_the_name_of_a_later_primary_proves_nothing() {
+    let mut bench = restored_after_a_failover(OnViolation::Ask);
+    bench.declare_only(&["a", "b"]);
+    bench.start("b", 12);
+    needs_a_waiver(bench, "b, c may have become primary");
+}
+
+#[test]
+fn a_standby_that_is_declared_again_under_the_fence_gives_the_missing_proof() {
+    let mut bench = Bench::established(spec(Mode::Quorum));
+    bench.restore(bench.state.clone(), &["b"]);
+    // Quorum mode needs two declared instances, so a new host takes the name of the primary.
+    bench.start("a", 11);
+    bench.agents.get_mut("a").unwrap().world.data = Data::Present(OnDisk::Standby(None));
+    bench.present_data("a");
+    bench.declare_only(&["a", "b"]);
+    bench.run(LONG_MS);
+    assert!(bench.asked().question.to_string().contains("c did not detach"));
+
+    bench.put(spec(Mode::Quorum));
+    bench.cut(&["c"], false, 0);
+    bench.present_data("c");
+    bench.run(LONG_MS);
+    let row = bench.operation();
+    assert_eq!((row.out, row.loss), (Some(OutProof::QuorumRevoked), Loss::NOTHING));
+}
+
+#[test]
+fn the_return_of_the_missing_standby_needs_no_approval_after_the_fence_has_stopped_a_later_primary()
+{
+    let mut bench = Bench::established(spec(Mode::Lease));
+    let backup = bench.state.clone();
+    bench.switchover(Some("b"));
+    bench.quiesce();
+    bench.restore(backup, &["a", "b"]);
+    bench.facts.clear();
+    let stopped = &mut bench.agents.get_mut("b").unwrap().world;
+    (stopped.run, stopped.open) = (Run::Down, false);
+    bench.declare_only(&["a", "b"]);
+    bench.run(LONG_MS);
+    assert!(bench.asked().question.to_string().contains("c may have become primary"));
+    assert_eq!(bench.operation().from, Some(name("c")));
+
+    bench.put(spec(Mode::Lease));
+    bench.cut(&["c"], false, 0);
+    bench.present_data("c");
+    bench.run(LONG_MS);
+    assert_eq!((bench.open().len(), bench.operation().phase), (1, Phase::GivenUp));
+}
+
+#[test]
+fn a_policy_that_refuses_any_loss_names_the_way_out() {
+    let mut bench = restored_after_a_failover(OnViolation::Refuse);
+    bench.declare_only(&["a"]);
+    bench.run(LONG_MS);
+    assert_eq!((bench.holder(), &bench.operation().approval), ("", &None));
+    assert!(bench.lines.last().unwrap().contains("on_violation"), "{:#?}", bench.lines);
+}
+
+#[test]
+fn a_later_primary_that_returns_under_the_fence_keeps_the_role() {
+    let mut bench = restored_after_a_failover(OnViolation::Ask);
+    bench.declare_only(&["a"]);
+    bench.run(LONG_MS);
+    bench.put(spec(Mode::Lease));
+    bench.cut(&["b", "c"], false, 0);
+    for who in ["b", "c"] {
+        bench.present_data(who);
+        bench.says(who, |_| {});
+    }
+    bench.quiesce();
+    assert_eq!((bench.open(), bench.operation().phase), (vec!["b"], Phase::GivenUp));
+}
+
+#[test]
+pub fn a_copy_of_the_primary_on_another_disk_does_not_pass_for_the_primary() {
+    for (is_backup_current, do_all_report) in [(true, false), (false, false), (true, true)] {
+        let mut bench = Bench::established(spec(Mode::Quorum));
+        let mut backup = bench.state.clone();
+        bench.switchover(Some("c"));
+        bench.quiesce();
+        if is_backup_current {
+            backup = bench.state.clone();
+        }
+        let declared = &["a", "b", "c"][usize::from(!do_all_report)..];
+        bench.restore(backup, &declared[..declared.len() - 1]);
+        bench.declare_only(declared);
+        let copy = bench.agents.get_mut("c").unwrap();
+        (copy.notebook.disk, copy.notebook.boot) = (13, 0);
+        (copy.world.run, copy.world.open, copy.cut) = (Run::Down, false, false);
+        bench.facts.clear();
+        bench.present_data("c");
+        bench.agents.get_mut("c").unwrap().notebook.boot = 1;
+        if do_all_report {
+            bench.run(LONG_MS);
+            assert_eq!(bench.operation().out, Some(OutProof::QuorumRevoked));
+        } else {
+            needs_a_waiver(bench, "may still accept writes");
+        }
+    }
+}
+
+#[test]
+fn the_replacement_of_a_removed_primary_keeps_to_the_scope_and_asks_if_the_policy_says_so() {
+    let restored = |change: fn(&mut ServiceSpec)| {
+        let mut spec = over_regions(SyncScope::Everywhere);
+        spec.instances[2].priority = 200;
+        let mut bench = Bench::established(spec.clone());
+        bench.restore(bench.state.clone(), &["b", "c"]);
+        spec.instances.remove(0);
+        change(&mut spec);
+        bench.put(spec);
+        bench.run(LONG_MS);
+        bench
+    };
+    assert_eq!(restored(|_| {}).holder(), "b");
+
+    let changes: [(fn(&mut ServiceSpec), _, _); 2] = [
+        (|spec| spec.instances[0].priority = 0, "c", Override::Scope),
+        (|spec| spec.policy.ask_before_failover = Some(AskBefore::Always), "b", Override::Policy),
+    ];
+    for (change, candidate, rule) in changes {
+        let mut bench = restored(change);
+        assert_eq!(bench.holder(), "");
+        assert_eq!(bench.terms().overrides, [rule]);
+        assert_eq!(bench.vote("bob", Say::Yes), "");
+        bench.run(1_000);
+        assert_eq!(bench.holder(), candidate);
+    }
+}
+
+#[test]
+fn a_primary_that_accepted_writes_after_the_restore_keeps_its_role_when_its_standbys_are_removed() {
+    let mut bench = holding(&[], |_| {});
+    bench.restore(bench.state.clone(), &["a"]);
+    bench.decide_for(&["a"], TICK);
+    bench.says("a", |seen| (seen.run, seen.serving) = (Run::Down, Epoch::NONE));
+    bench.decide_for(&["a"], LONG_MS);
+    bench.declare_only(&["a"]);
+    bench.proposals();
+    bench.decide_for(&["a"], TICK);
+    assert_eq!(bench.proposals(), ["GrantFirst"]);
+}
+
+#[test]
+fn a_removed_standby_needs_no_approval_if_its_commits_would_have_reached_the_others() {
+    let mut bench = Bench::established(spec(Mode::Quorum));
+    bench.cut(&["a", "b", "c"], true, 0);
+    let mut bench = bench.restored_with_only(&["a", "b"]);
+    bench.says("a", |seen| seen.serving = Epoch::NONE);
+    bench.proposals();
+    bench.decide();
+    assert_eq!(bench.proposals(), ["GrantFirst"]);
+}
+
+#[test]
+pub fn unprotected_commits_make_the_loss_unknown_to_a_new_leader_and_after_a_restore() {
+    for (is_restored, is_fixed) in [(false, false), (true, false), (false, true)] {
+        let mut bench = Bench::established(spec(Mode::Quorum));
+        bench.says("a", |seen| seen.tampered = "synchronous_commit is off".into());
+        bench.decide_and_apply();
+        if is_fixed {
+            bench.run(1_000);
+        }
+        bench.cut(&["a"], true, 0);
+        (bench.facts, bench.roles) = Default::default();
+        if is_restored {
+            bench = bench.restored_with_only(&["b", "c"]);
+        }
+        bench.run(LONG_MS);
+        let loss = if is_fixed { Loss::NOTHING } else { Loss::default() };
+        assert_eq!((bench.holder(), bench.operation().loss), ("b", loss));
+    }
+}
+
 #[test]
 fn formats_of_a_fence_without_a_holder_are_read_and_written_as_each_release_did() {
     let mut bench = holding(&["b"], |_| {}).restored_with_only(&["b", "c"]);
     bench.run(LONG_MS);
+    let mut unprotected = Bench::established(spec(Mode::Quorum));
+    unprotected.says("a", |seen| seen.tampered = "synchronous_commit is off".into());
+    unprotected.decide_and_apply();
+    let waived = super::losses::after_a_waiver();
     let home = env!("CARGO_MANIFEST_DIR");
     let decode = |bytes: &[u8]| State::decode_snapshot(bytes).map_err(|why| why.to_string());
     Format::new(home, "snapshot-11-former", &State::encode_snapshot, &decode)
         .without(&["index", "by_owner", "mixer"])
-        .check_cases(vec![("asked", bench.state)]);
+        .check_cases(vec![
+            ("asked", bench.state),
+            ("unprotected", unprotected.state),
+            ("waived", waived.state),
+        ]);
     let encode = |command: &Command| {
         Entry::at_level(EVIDENCE_LEVEL, WallMs(1), Principal::cluster(), None, command).encode()
     };
@@ -239,8 +479,10 @@ fn formats_of_a_fence_without_a_holder_are_read_and_written_as_each_release_did(
     };
     let (fence, standbys) = (Revision(9), [name("b")].into());
     let outwait = RoleCommand::OutwaitFormer { fence, standbys, waited_ms: 15_000 };
+    let unprotected = RoleCommand::RecordProtection { epoch: Epoch::NONE, are_protected: false };
     Format::new(home, "former-command", &encode, &decode).check_cases(vec![
         ("fence", Command::Role(service(), RoleCommand::FenceFormer { reason: "why".into() })),
         ("outwait", Command::Role(service(), outwait)),
+        ("unprotected", Command::Role(service(), unprotected)),
     ]);
 }

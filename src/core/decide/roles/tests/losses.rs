@@ -5,6 +5,7 @@ use crate::command::{Command, RoleCommand};
 use crate::reply::Reply;
 use crate::role::{CompleteProof, FenceKind, Loss, OutProof, Proof};
 use crate::spec::{Mode, OnViolation};
+use crate::state::role::judge::Case;
 
 fn failing() -> Bench {
     let mut spec = spec(Mode::Quorum);
@@ -28,15 +29,38 @@ fn approve(bench: &mut Bench) {
     assert!(matches!(reply, Reply::Done { .. }), "{reply:?}");
 }
 
-#[test]
-fn people_are_asked_about_the_next_candidate_too_and_told_what_is_still_open() {
+/// `b` has been granted, although `a` may still run.
+pub(super) fn after_a_waiver() -> Bench {
     let mut bench = failing();
     bench.receipt("b", Proof::Recruited, Some(90_000), true);
     bench.decide_for(&["b"], 3_000);
     approve(&mut bench);
     bench.decide_for(&["b"], TICK);
     assert_eq!((bench.holder(), bench.operation().out), ("b", Some(OutProof::Approved)));
+    bench
+}
 
+#[test]
+fn only_the_original_host_of_a_waived_primary_proves_in_the_next_failover_that_it_has_stopped() {
+    for is_replaced in [false, true] {
+        let mut bench = after_a_waiver();
+        if is_replaced {
+            let replace =
+                RoleCommand::ReplaceInstance { instance: name("a"), reason: "lost".into() };
+            bench.apply(Command::Role(service(), replace));
+            bench.agents.get_mut("a").unwrap().notebook.disk = 11;
+            bench.open_again("a", 0, None);
+        }
+        fail(&mut bench);
+        bench.receipt("a", Proof::Detached, None, true);
+        let out = Case::of(&bench.state, &service(), None).unwrap().out(&name("c"));
+        assert_eq!(out.is_ok(), !is_replaced, "{out:?}");
+    }
+}
+
+#[test]
+fn people_are_asked_about_the_next_candidate_too_and_told_what_is_still_open() {
+    let mut bench = after_a_waiver();
     fail(&mut bench);
     bench.receipt("c", Proof::Recruited, Some(80_000), true);
     bench.decide_for(&["c"], 3_000);

@@ -202,7 +202,16 @@ fn test_of_takeover(mutant: Mutant) -> fn() {
             former::the_wait_starts_after_the_detach_and_quorum_mode_needs_no_approval
         }
         Mutant::EachStandbyDetached => {
-            former::a_removed_standby_may_keep_the_former_primary_running
+            former::new_hosts_under_the_names_of_the_primary_and_a_standby_prove_nothing
+        }
+        Mutant::CopyIsNoFormerPrimary => {
+            former::a_copy_of_the_primary_on_another_disk_does_not_pass_for_the_primary
+        }
+        Mutant::LaterPrimaryAsks => {
+            former::a_stopped_primary_needs_a_waiver_if_a_removed_instance_may_have_replaced_it
+        }
+        Mutant::UnprotectedLossUnknown => {
+            former::unprotected_commits_make_the_loss_unknown_to_a_new_leader_and_after_a_restore
         }
         Mutant::LoneHoldAsks => {
             former::a_hold_without_witnesses_needs_a_waiver_also_if_the_policy_accepts_any_loss

@@ -39,7 +39,7 @@ fn acknowledge(bench: &mut Bench, fence: bool) -> Reply {
 }
 
 /// The first region is lost, and an approver waives the proof.
-fn waive(bench: &mut Bench) {
+pub(super) fn waive(bench: &mut Bench) {
     bench.cut(&["a", "b"], true, 5_000);
     assert_eq!(bench.vote("bob", Say::YesUnproven), "");
     bench.run(5_000);
@@ -135,8 +135,16 @@ fn a_copy_of_the_old_primary_does_not_prove_that_its_original_has_stopped() {
 
 #[test]
 fn a_loss_is_ruled_out_only_by_a_complete_count_on_the_old_primary() {
-    for (who, is_partial, stays) in [("a", false, false), ("a", true, true), ("c", false, true)] {
+    for (who, is_partial, is_copy, stays) in [
+        ("a", false, false, false),
+        ("a", true, false, true),
+        ("a", false, true, true),
+        ("c", false, false, true),
+    ] {
         let mut site = after_a_waiver();
+        if is_copy {
+            site.bench.start("a", 11);
+        }
         site.bench.cut(&["a"], false, 3_000);
         let timeline = site.bench.role().promoted.unwrap().timeline;
         let (fork, kept_in) = (Lsn(100), String::new());

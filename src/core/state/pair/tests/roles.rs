@@ -26,12 +26,17 @@ impl Bench {
         self.role(side).fence.unwrap().fence
     }
 
-    fn as_cluster(&mut self, command: Command) -> Reply {
+    pub fn as_cluster(&mut self, command: Command) -> Reply {
         self.apply_as(&Principal::cluster(), command)
     }
 
     /// A new session of an instance's agent. For the holder it becomes the lease.
     pub fn start(&mut self, side: Side, instance: &str) {
+        self.start_with(side, instance, 1, Epoch::NONE);
+    }
+
+    /// The same from this disk, with data of this epoch.
+    pub fn start_with(&mut self, side: Side, instance: &str, disk: u64, epoch: Epoch) {
         let (by, service) = (agent(side, instance), site(side));
         let open = Command::Session(SessionCommand::Open {
             ttl_ms: 3_000,
@@ -43,11 +48,11 @@ impl Bench {
         let Reply::SessionOpened { session, .. } = self.apply_as(&by, open) else { panic!() };
         let row = self.state.roles().get(&service).and_then(|it| it.instances.get(instance));
         let (boot, seen) = row.map(|it| (it.boot, it.pledged)).unwrap_or_default();
-        let (epoch, out_of_recovery) = (Epoch::NONE, instance == "a");
+        let out_of_recovery = instance == "a";
         let data =
             Some(DataIdentity { system: 1, generation: 1, epoch, position: None, out_of_recovery });
         let (nonce, fencer, run) = (NONCE, Armed::Armed, Nonce(0));
-        let start = Box::new(AgentStart { session, nonce, boot, disk: 1, seen, data, fencer, run });
+        let start = Box::new(AgentStart { session, nonce, boot, disk, seen, data, fencer, run });
         done(self.apply_as(
             &by,
             Command::Role(

@@ -1,7 +1,7 @@
 //! The loss of `eu`: the question, its bound, the answers, the proof, the pledge and the return.
 
 use super::bench::{
-    Bench, EU, HEARD, HOLD_MS, US, done, person, refused, service, site, unchanged,
+    Bench, EU, HEARD, HOLD_MS, INSTANCES, US, done, person, refused, service, site, unchanged,
 };
 use super::roles::BOOT;
 use crate::authz::Principal;
@@ -244,6 +244,24 @@ fn after_a_restore_nothing_proves_the_end_of_a_primary_that_has_not_reported() {
     done(bench.vote("ann", Say::YesUnproven));
     done(bench.pledge());
     assert_eq!(bench.open(US), ["emea", "amer"]);
+}
+
+#[test]
+fn a_fence_without_a_holder_proves_nothing_and_can_be_aborted_in_a_lost_site() {
+    let mut bench = Bench::calm();
+    let epoch = bench.role(EU).epoch;
+    bench.restore();
+    bench.adopt(US);
+    done(bench.report(US, Fact::Surveyed(Survey { is_whole: true, ..Survey::default() })));
+    INSTANCES.into_iter().for_each(|instance| bench.start_with(EU, instance, 2, epoch));
+    let open = || Command::Role(site(EU), RoleCommand::FenceFormer { reason: "gone".into() });
+    done(bench.as_cluster(open()));
+    done(bench.ask());
+    done(bench.vote("ann", Say::Yes));
+    let abort = RoleCommand::CloseFence { fence: bench.fence(EU), reason: "back".into() };
+    done(bench.as_cluster(Command::Role(site(EU), abort)));
+    done(bench.as_cluster(open()));
+    assert!(bench.state.proof_of_takeover(&bench.pair()).unwrap().is_err());
 }
 
 #[test]

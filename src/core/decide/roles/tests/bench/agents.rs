@@ -97,7 +97,7 @@ impl Bench {
         self.open_again(who, row.boot, row.data);
     }
 
-    fn open_again(&mut self, who: &str, boot: u64, data: Option<DataIdentity>) {
+    pub fn open_again(&mut self, who: &str, boot: u64, data: Option<DataIdentity>) {
         let by = Principal::new(Role::Agent, format!("s/{who}"));
         let sim = &self.agents[who];
         let nonce = Nonce(sim.notebook.disk);

@@ -84,14 +84,18 @@ impl Rig {
     /// All servers restart from append-only files, and the coordinators from a backup.
     fn restore(&mut self) {
         (0..3).for_each(|at| self.power_off(at, Disk::AppendOnly));
+        self.restore_coordinators();
+        (0..3).for_each(|at| self.power_on(at, 0));
+        self.run(12_000);
+    }
+
+    fn restore_coordinators(&mut self) {
         let incarnation = Incarnation { counter: 2, id: 8 };
         let (reason, hold_ms) = ("restore".into(), Some(0));
         let restore = ClusterCommand::BeginIncarnation { incarnation, reason, hold_ms };
         self.bench.apply(Command::Cluster(restore));
         self.bench.facts.clear();
         self.run(4_000);
-        (0..3).for_each(|at| self.power_on(at, 0));
-        self.run(12_000);
     }
 }
 
@@ -207,6 +211,26 @@ pub fn after_a_restore_of_the_coordinators_unknown_positions_need_an_approval() 
     assert_eq!(rig.proposed(), "c");
     rig.approve();
     assert_eq!((rig.writer(), rig.lost_count), (Some(2), 0));
+}
+
+#[test]
+fn after_a_restore_empty_servers_and_a_removed_primary_need_an_approval() {
+    for is_removed in [false, true] {
+        let mut rig = Rig::with(|_| {});
+        (0..3).for_each(|at| rig.power_off(at, Disk::Snapshot));
+        rig.restore_coordinators();
+        if is_removed {
+            let mut spec = declared(Engine::Driver);
+            spec.instances.remove(0);
+            rig.bench.put(spec);
+        } else {
+            rig.hosts.iter_mut().for_each(|host| host.snapshot = Default::default());
+            (0..3).for_each(|at| rig.crash(at));
+        }
+        (usize::from(is_removed)..3).for_each(|at| rig.power_on(at, 0));
+        rig.run(12_000);
+        assert_eq!((rig.writer(), rig.asks()), (None, true), "{:#?}", rig.bench.lines);
+    }
 }
 
 #[test]
