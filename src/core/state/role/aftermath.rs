@@ -5,7 +5,7 @@ use std::fmt;
 
 use minicbor::{Decode, Encode};
 
-use super::row::{InstanceRow, Operation};
+use super::row::{InstanceRow, OldPrimaryDisk, Operation};
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::reason;
@@ -70,24 +70,6 @@ impl fmt::Debug for OldPrimary {
             Some(name) => fmt::Debug::fmt(name, f),
             None => f.write_str("None"),
         }
-    }
-}
-
-/// The disk of an old primary.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum OldPrimaryDisk {
-    /// The disk that the log had recorded for the instance at the grant.
-    #[n(0)]
-    Known(#[n(0)] u64),
-    /// A copy had taken the instance's name before the grant (B3b), or the log has no record of that primary.
-    #[n(1)]
-    Unknown,
-}
-
-impl OldPrimaryDisk {
-    /// The disk of a primary that had this row at the end of its failover.
-    pub(super) fn of(row: Option<&InstanceRow>) -> Self {
-        row.filter(|row| row.doubt.is_none()).map_or(Self::Unknown, |row| Self::Known(row.disk))
     }
 }
 

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use super::aftermath::{self, OldPrimaryDisk};
 use super::judge::{Case, Missing};
 use super::owed::{self, Owed};
-use super::row::{Operation, RoleLease, ServiceRole};
-use super::{by_cluster, fence, holder, load, operation_in, out, rule, save, start, this_fence};
+use super::row::{OldPrimaryDisk, Operation, RoleLease, ServiceRole};
+use super::{
+    aftermath, by_cluster, fence, holder, load, operation_in, out, rule, save, start, this_fence,
+};
 use crate::authz::{Principal, Role};
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::limits::{MAX_FAILOVERS_KEPT, MAX_SKIPPED_TIMELINES};

@@ -17,10 +17,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::aftermath::OldPrimaryDisk;
 use super::holder::LastRenewal;
 use super::judge::Case;
-use super::row::ServiceRole;
+use super::row::{OldPrimaryDisk, ServiceRole};
 use crate::id::{InstanceName, ServiceName};
 use crate::mutant::{Mutant, leaves_out};
 use crate::role::{CompleteProof, Loss, OutProof, SyncSet};

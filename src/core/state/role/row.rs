@@ -421,6 +421,24 @@ impl ServiceRole {
     }
 }
 
+/// The disk of an old primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum OldPrimaryDisk {
+    /// The disk that the log had recorded for the instance at the grant.
+    #[n(0)]
+    Known(#[n(0)] u64),
+    /// A copy had taken the instance's name before the grant (B3b), or the log has no record of that primary.
+    #[n(1)]
+    Unknown,
+}
+
+impl OldPrimaryDisk {
+    /// The disk of a primary that had this row at the end of its failover.
+    pub(super) fn of(row: Option<&InstanceRow>) -> Self {
+        row.filter(|row| row.doubt.is_none()).map_or(Self::Unknown, |row| Self::Known(row.disk))
+    }
+}
+
 /// What a restored log knows about the primary from before the restore (protocol.md G1 to G3).
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct FormerPrimary {
