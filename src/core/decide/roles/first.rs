@@ -52,12 +52,13 @@ impl Look<'_> {
             let mut positions = reported.iter().filter_map(|(_, data)| data.as_ref()?.position);
             self.engine() == Engine::Driver && positions.any(|it| Extent::of(it) == Extent::Unknown)
         });
+        let by_timeline = self.case(None).is_some_and(|case| case.compares_timelines());
         let electable = reported
             .iter()
             .filter(|(declared, data)| declared.electable() && data.is_some())
             .max_by_key(|(declared, data)| {
                 let data = data.as_ref();
-                let at = data.map(|data| (data.out_of_recovery, data.epoch, data.position));
+                let at = data.map(|data| rank(data, by_timeline));
                 let was_primary = last_primary == Some(&declared.name);
                 (at, was_primary, declared.priority, std::cmp::Reverse(&declared.name))
             });
@@ -121,6 +122,13 @@ impl Look<'_> {
         };
         Some(Action::Wait(format!("no first primary yet: {why}; {remedy}")))
     }
+}
+
+/// Sorts data by how recent it is.
+fn rank(data: &DataIdentity, by_timeline: bool) -> impl Ord + use<> {
+    let on_timeline = data.position.filter(|_| by_timeline).map(|it| (it.timeline, it.end));
+    let by_epoch = (!by_timeline).then_some((data.epoch, data.position));
+    (data.out_of_recovery, on_timeline, by_epoch)
 }
 
 fn describe(name: &InstanceName, data: Option<&DataIdentity>) -> String {

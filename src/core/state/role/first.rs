@@ -131,7 +131,8 @@ fn judge(
         if other.out_of_recovery {
             return Err(reason!(other_was_primary, instance = name));
         }
-        if highest(name) > highest(candidate) {
+        let by_timeline = case.compares_timelines() && !own.out_of_recovery;
+        if highest(name) > highest(candidate) && !by_timeline {
             return Err(reason!(higher_epoch_seen, instance = name, candidate));
         }
         // What runs as a primary is ahead of its copies, whatever it reported and when.
@@ -140,7 +141,12 @@ fn judge(
         }
         let unknown = |who: &InstanceName| reason!(wal_end_unknown, instance = who);
         let theirs = other.position.ok_or_else(|| unknown(name))?;
-        if !own.position.ok_or_else(|| unknown(candidate))?.covers(&theirs) {
+        let ours = own.position.ok_or_else(|| unknown(candidate))?;
+        let is_covered = match by_timeline {
+            true => (ours.timeline, ours.end) >= (theirs.timeline, theirs.end),
+            false => ours.covers(&theirs),
+        };
+        if !is_covered {
             return Err(reason!(ahead_of_candidate, instance = name, candidate));
         }
     }

@@ -107,9 +107,19 @@ impl<'a> Case<'a> {
         let data = self.role.instances.get(name)?.data?;
         // A stopped server is assumed to carry the epoch of its directive. No WAL has the epoch of a fence
         // without a holder, so that assumption would hide the real primary.
-        let unused = self.outs.and_then(|row| row.unused_epoch);
-        let in_wal = data.position.map(|it| it.epoch).filter(|epoch| Some(*epoch) != unused);
+        let unused = self.outs.and_then(|row| row.unused_epochs.as_ref());
+        let in_wal = data
+            .position
+            .map(|it| it.epoch)
+            .filter(|epoch| unused.is_none_or(|all| !all.contains(epoch)));
         Some(in_wal.into_iter().fold(data.epoch, Epoch::max))
+    }
+
+    /// Whether the first grant compares WAL positions by their timelines instead of their epochs. After a
+    /// fence without a holder it must, because a stopped server then reports that fence's epoch, whatever WAL
+    /// it has.
+    pub fn compares_timelines(&self) -> bool {
+        self.outs.is_some_and(|row| row.unused_epochs.is_some())
     }
 
     /// The primary of the restored log, unless the data show that another one has followed it.
@@ -273,7 +283,7 @@ pub(super) fn open(
     detach_all(&mut role, epoch, kind);
     save(draft, name, role);
     out::change(draft, name, |row| {
-        row.unused_epoch = Some(epoch);
+        row.unused_epochs.get_or_insert_default().insert(epoch);
         row.former = latest.map(Box::new).or(row.former.take());
     });
     draft.set_operation(&(name.clone(), fence), Some(row));

@@ -154,9 +154,10 @@ fn lease(tables: &Tables, name: &ServiceName, role: &ServiceRole) -> Result<(), 
     let at = || format!("role of {name}");
     let Some(holder) = &role.holder else {
         // G1: the fence of a former primary has no holder.
-        let unused_epoch = tables.outs().get(name).and_then(|row| row.unused_epoch);
+        let unused = tables.outs().get(name).and_then(|row| row.unused_epochs.as_ref());
+        let is_unused = unused.is_some_and(|all| all.contains(&role.epoch));
         let has_rows = match role.fence {
-            Some(_) => unused_epoch != Some(role.epoch),
+            Some(_) => !is_unused,
             None => !role.uncovered_sets.is_empty(),
         };
         let empty = role.lease.is_none() && !has_rows;

@@ -65,9 +65,9 @@ pub(in crate::state) fn begin_anew(draft: &mut Draft<'_>, held_ms: u64) {
     let rows = draft.rows();
     let remembered = |name: &ServiceName| {
         let former = former::remember(rows, name, held_ms).map(Box::new);
-        let unused_epoch = rows.outs().get(name).and_then(|row| row.unused_epoch);
+        let unused_epochs = rows.outs().get(name).and_then(|row| row.unused_epochs.clone());
         let unprotected_since = rows.outs().get(name).and_then(|row| row.unprotected_since);
-        let row = OutRow { former, unused_epoch, unprotected_since, ..OutRow::default() };
+        let row = OutRow { former, unused_epochs, unprotected_since, ..OutRow::default() };
         (row != OutRow::default()).then(|| (name.clone(), row))
     };
     let remembered: Vec<_> = rows.roles().keys().filter_map(remembered).collect();

@@ -49,10 +49,10 @@ pub struct OutRow {
     #[n(5)]
     #[serde(skip)]
     pub outwaited: Option<(Revision, BTreeSet<InstanceName>)>,
-    /// The epoch of the latest fence without a holder. No instance has led it.
+    /// The epochs of the fences without a holder, until the next grant. No instance has led them.
     #[n(6)]
     #[serde(skip)]
-    pub unused_epoch: Option<Epoch>,
+    pub unused_epochs: Option<BTreeSet<Epoch>>,
     /// The entry since which commits are known to skip the sync set.
     #[n(7)]
     #[serde(skip)]
@@ -205,7 +205,7 @@ pub(super) fn forget(draft: &mut Draft<'_>, name: &ServiceName) {
 /// The service has a primary again, so the one from before a restore no longer matters.
 pub(super) fn forget_former(draft: &mut Draft<'_>, name: &ServiceName) {
     let row = draft.rows().outs().get(name);
-    let Some(row) = row.filter(|row| row.former.is_some() || row.unused_epoch.is_some()) else {
+    let Some(row) = row.filter(|row| row.former.is_some() || row.unused_epochs.is_some()) else {
         return;
     };
     let kept = OutRow { unprotected_since: row.unprotected_since, ..OutRow::default() };

@@ -47,7 +47,9 @@ pub(super) fn record(
     if let Some(data) = &mut row.data {
         data.generation = receipt.generation;
         data.position = receipt.position.or(data.position);
-        data.epoch = data.position.map_or(data.epoch, |position| data.epoch.max(position.epoch));
+        // Without a holder, the position of a start may have the epoch of a fence instead of that of its WAL.
+        let known = if role.holder.is_some() { data.position } else { receipt.position };
+        data.epoch = known.map_or(data.epoch, |position| data.epoch.max(position.epoch));
         // G4: under a fence without a holder, the data of a stopped primary become a standby's.
         data.out_of_recovery &= role.holder.is_some();
     }

@@ -12,7 +12,7 @@ use crate::command::{ClusterCommand, Command, Entry, Expect, RoleCommand, Servic
 use crate::decide::summary::Writes;
 use crate::id::{Epoch, Incarnation, Nonce, Revision};
 use crate::role::observe::{Receiver, Run};
-use crate::role::{CompleteProof, HoldPromise, Loss, OutProof, Phase};
+use crate::role::{CompleteProof, DataIdentity, HoldPromise, Loss, Lsn, OutProof, Phase, Position};
 use crate::spec::{AskBefore, CoordinatorLoss, Mode, OnViolation, ServiceSpec, SyncScope};
 use crate::state::State;
 use crate::state::role::question::{Override, Say};
@@ -300,7 +300,16 @@ fn a_standby_that_is_declared_again_under_the_fence_gives_the_missing_proof() {
 
     bench.put(spec(Mode::Quorum));
     bench.cut(&["c"], false, 0);
-    bench.present_data("c");
+    // `c` has stopped, and reports the end of its WAL with the epoch of the fence.
+    let position = Some(Position { epoch: bench.role().epoch, ..bench.agents["c"].wal });
+    let data = DataIdentity {
+        system: 1,
+        generation: 3,
+        epoch: Epoch::NONE,
+        position,
+        out_of_recovery: false,
+    };
+    bench.open_again("c", 1, Some(data));
     bench.run(LONG_MS);
     let row = bench.operation();
     assert_eq!((row.out, row.loss), (Some(OutProof::QuorumRevoked), Loss::NOTHING));
@@ -323,10 +332,19 @@ fn the_return_of_the_missing_standby_needs_no_approval_after_the_fence_has_stopp
     assert_eq!(bench.operation().from, Some(name("c")));
 
     bench.put(spec(Mode::Lease));
-    bench.cut(&["c"], false, 0);
-    bench.present_data("c");
-    bench.run(LONG_MS);
-    assert_eq!((bench.open().len(), bench.operation().phase), (1, Phase::GivenUp));
+    // `c` has stopped with less WAL, and reports the end of it with the epoch of the fence.
+    let (epoch, wal) = (bench.role().epoch, bench.agents["b"].wal);
+    let position = Some(Position { epoch, end: Lsn(wal.end.0 - 1), ..wal });
+    let data = DataIdentity {
+        system: 1,
+        generation: 3,
+        epoch: Epoch::NONE,
+        position,
+        out_of_recovery: false,
+    };
+    bench.open_again("c", 1, Some(data));
+    bench.decide_for(&["a", "b"], 3 * TICK);
+    assert_eq!((bench.holder(), bench.operation().phase), ("a", Phase::GivenUp));
 }
 
 #[test]
