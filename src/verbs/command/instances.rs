@@ -135,7 +135,10 @@ async fn add(context: &Context, args: Add) -> Outcome {
     };
     let name = instance.name.to_string();
     let change = |spec: &mut ServiceSpec| spec.instances.push(instance);
-    let done = format!("{name} is declared: start its agent with an empty data directory");
+    let done = format!(
+        "{name} is declared: start its agent with an empty data directory. While the service has \
+         no primary, keep any data that the instance has, because it may hold the last commits"
+    );
     edit(context, &args.service, &format!("add {name}"), change, done).await
 }
 

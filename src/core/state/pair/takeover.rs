@@ -23,6 +23,7 @@ use crate::state::role::question::{Say, Terms};
 use crate::state::role::row::Approval;
 use crate::state::role::{self};
 use crate::state::tables::Tables;
+use crate::state::version::EVIDENCE_LEVEL;
 use crate::time::{Micros, WallMs};
 use crate::timing::TtlAsk;
 
@@ -101,13 +102,12 @@ fn proof(rows: &Tables, pair: &Pair, open: &Takeover) -> Result<Reason, Reason> 
     case.proven_out().map(OutProof::reason)
 }
 
-/// The epoch of a site's role. A fence without a holder has an epoch of this incarnation too (G1), but no
-/// primary has led it, so a higher epoch would prove nothing about the former primary.
+/// The epoch of a site's primary. A fence without a holder raises the epoch too (G1), but no primary has led
+/// that one, so a higher epoch would prove nothing about the former primary.
 fn granted_epoch(rows: &Tables, site: &ServiceName) -> Epoch {
-    let epoch = rows.role_epoch(site);
     let has_holder = rows.roles().get(site).is_some_and(|role| role.holder.is_some());
-    let is_current = epoch.incarnation == rows.cluster().incarnation.counter;
-    if is_current && !has_holder { Epoch::NONE } else { epoch }
+    let is_granted = has_holder || rows.cluster().feature_level < EVIDENCE_LEVEL;
+    if is_granted { rows.role_epoch(site) } else { Epoch::NONE }
 }
 
 impl State {
