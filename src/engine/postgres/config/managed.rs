@@ -135,8 +135,13 @@ pub(crate) fn addresses(host: &str) -> String {
     format!(" host={} hostaddr={}", conn_value(&hosts), known.join(","))
 }
 
+/// A `.partial` file that cannot be stored must not block the archiver. A promotion names that file after
+/// the timeline that it leaves, so two promotions from one segment produce two contents under one name, and
+/// the backup program refuses the second forever. No restore reads the file, because the first segment of the
+/// new timeline has the same records.
 fn archive_command(archive: &crate::postgres::Archive, options: &Options) -> String {
-    format!("{} archive %p{MARK}", archive.command(options))
+    let command = archive.command(options);
+    format!("{command} archive %p || case %f in *.partial) ;; *) exit $?;; esac{MARK}")
 }
 
 impl Managed {
