@@ -102,7 +102,10 @@ impl Postgres {
 
     /// Fails if a restore would replay WAL that the present data has recorded as another server's, or that
     /// blocks its archiver now. If the server is down, only the conflicts that the archive reveals are known.
-    pub(in crate::postgres) async fn refuse_conflicts(&self, route: &Route) -> Result<(), String> {
+    pub(in crate::postgres) async fn refuse_conflicts(
+        &self,
+        route: &mut Route,
+    ) -> Result<(), String> {
         let Ok(findings) = self.recorded_findings(route.backup.system).await else { return Ok(()) };
         let mut conflicts = foreign::conflicts(&findings);
         if let Ok(Some((live, due, catalog))) = self.look().await

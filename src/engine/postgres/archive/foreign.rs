@@ -147,9 +147,13 @@ impl Catalog {
         })
     }
 
-    /// Fails if the route would replay another server's WAL under the names of its own history. `own` is the
+    /// Keeps the route from replaying another server's WAL under the names of its own history. `own` is the
     /// instance's data, unless an operator has chosen the history.
-    pub(super) fn refuse_reused(&self, route: &Route, own: Option<&Live>) -> Result<(), String> {
+    pub(super) fn refuse_reused(
+        &self,
+        route: &mut Route,
+        own: Option<&Live>,
+    ) -> Result<(), String> {
         let (system, line) = (route.backup.system, &route.line);
         let own = own.filter(|it| it.system == system && it.timeline == line.timeline);
         let mut reused = self.reused_timelines(system, line);
@@ -158,17 +162,35 @@ impl Catalog {
     }
 }
 
-/// Fails if the route needs a conflicting segment.
-pub(super) fn refuse(route: &Route, conflicts: &Conflicts) -> Result<(), String> {
-    let Route { line, segment_bytes, segments: (first, last), last_archived, .. } = route;
-    // The replay ends at the first commit after its target, which may be in the next segment.
-    let numbers = *first..=(last + 1).min(*last_archived);
-    let mut names = numbers.map(|number| line.file_of(number, *segment_bytes));
-    match names.find(|name| is_conflict(conflicts, name, *segment_bytes)) {
-        Some(name) => Err(format!(
+/// Keeps the route from replaying a conflicting segment.
+pub(super) fn refuse(route: &mut Route, conflicts: &Conflicts) -> Result<(), String> {
+    end_before(route, conflicts, |name| {
+        format!(
             "the archive has another server's WAL in place of the segment {name}. Choose an earlier \
              time, or a time after a later backup"
-        )),
-        None => Ok(()),
+        )
+    })
+}
+
+/// Ends the route before its first segment that is among `foreign`, and fails if the target is known to need
+/// that segment. Only the replay finds out whether it needs a later segment than the route has estimated, so
+/// the route keeps the refusal.
+fn end_before(
+    route: &mut Route,
+    foreign: &Conflicts,
+    refusal: impl FnOnce(&str) -> String,
+) -> Result<(), String> {
+    let ((first, last), size) = (route.segments, route.segment_bytes);
+    let mut names = (first..=route.last_archived).map(|it| (it, route.line.file_of(it, size)));
+    let Some((number, name)) = names.find(|(_, name)| is_conflict(foreign, name, size)) else {
+        return Ok(());
+    };
+    let needed = if route.may_end_with_backup { route.backup.segments(size).1 } else { last };
+    if number <= needed {
+        return Err(refusal(&name));
     }
+    route.last_archived = number - 1;
+    route.segments.1 = last.min(route.last_archived);
+    route.foreign_after = Some(refusal(&name));
+    Ok(())
 }

@@ -81,8 +81,9 @@ fn a_timeline_that_two_servers_have_used_ends_the_window_and_is_never_replayed()
 
     let is_refused = |to_s: u64, history: &str, own: Option<&Live>| {
         let (to, history) = (Some(WallMs(to_s * 1_000)), history.parse().ok());
-        let found = find(&text, Wanted { to, history, ..Wanted::default() }, None).expect("a way");
-        archive.refuse_reused(&found, own).is_err()
+        let mut found =
+            find(&text, Wanted { to, history, ..Wanted::default() }, None).expect("a way");
+        archive.refuse_reused(&mut found, own).is_err()
     };
     assert!(is_refused(850, "5", None) && !is_refused(150, "5", None));
     assert!(is_refused(460, "4", Some(&live(4, OWN_FOUR))) && !is_refused(460, "4", None));

@@ -38,11 +38,14 @@ pub(in crate::postgres) struct Route {
     pub segment_bytes: u64,
     /// The first segment to replay, and the last one of the archive that the moment can need.
     pub segments: (u64, u64),
-    /// The last segment that the archive has of this line; with `may_end_with_backup`, before its next gap.
+    /// The last segment that the archive has of this line; with `may_end_with_backup`, before its next gap;
+    /// with `foreign_after`, before the foreign WAL.
     pub last_archived: u64,
     /// The target is the end of the backup, and the WAL may end before the next commit. The restore then
     /// takes all WAL that continues the backup.
     pub may_end_with_backup: bool,
+    /// The refusal for a replay that needs the segment after `last_archived`, if another server wrote that.
+    pub foreign_after: Option<String>,
     /// The highest timeline that the archive has of this system.
     pub newest_timeline: u32,
     /// Why it follows this history, if there was a choice.
@@ -150,6 +153,7 @@ impl Catalog {
             segments: (first, last_archived),
             last_archived,
             may_end_with_backup: false,
+            foreign_after: None,
             why: None,
             caveats: Vec::new(),
         })
@@ -337,6 +341,7 @@ impl Catalog {
             segments: (start, last),
             last_archived,
             may_end_with_backup,
+            foreign_after: None,
             why: None,
             caveats,
         })

@@ -47,9 +47,10 @@ impl Archive {
             systems: HashMap::new(),
             read: HashMap::new(),
         };
-        let route = catalog.route(wanted, live, &mut survey).await.map_err(StageError::Refused)?;
+        let mut route =
+            catalog.route(wanted, live, &mut survey).await.map_err(StageError::Refused)?;
         let own = live.filter(|_| wanted.history.is_none());
-        catalog.refuse_reused(&route, own).map_err(|why| StageError::Refused(vec![why]))?;
+        catalog.refuse_reused(&mut route, own).map_err(|why| StageError::Refused(vec![why]))?;
         Ok(route)
     }
 }

@@ -3,6 +3,7 @@
 use regent_core::time::WallMs;
 
 use super::catalog::Live;
+use super::foreign::{self, Conflicts};
 use super::route::{Route, Wanted};
 use super::tests::{FAILOVER, Listed, catalog, find};
 
@@ -22,7 +23,11 @@ fn without(list: &str, segment: u32) -> String {
 
 /// In milliseconds.
 fn windows(list: &str) -> Vec<(u64, u64)> {
-    let (catalog, known) = (catalog(list), &mut Default::default());
+    windows_without(list, &Conflicts::new())
+}
+
+fn windows_without(list: &str, conflicts: &Conflicts) -> Vec<(u64, u64)> {
+    let (catalog, known) = (catalog(list).without(7, conflicts, 16 << 20), &mut Default::default());
     let mut found = catalog.coverage(&live(), 7);
     futures::executor::block_on(catalog.read_ends(&mut found, &live(), (&mut Listed(list), known)));
     found.restorable.windows.iter().map(|(from, to)| (from.0, to.0)).collect()
@@ -53,6 +58,22 @@ fn a_restore_accepts_every_moment_of_every_window() {
                 }
             }
         }
+    }
+}
+
+#[test]
+fn a_restore_accepts_every_moment_before_conflicting_wal_and_ends_before_that_wal() {
+    for first in 3..=4 {
+        let conflicts = [(1, first)].into();
+        let windows = windows_without(FAILOVER, &conflicts);
+        assert_eq!(windows.len(), 1);
+        for moment in (windows[0].0..windows[0].1).step_by(5_000).chain([windows[0].1]) {
+            let mut route = restore(FAILOVER, moment).expect("a route");
+            assert_eq!(foreign::refuse(&mut route, &conflicts), Ok(()), "{moment}, {first}");
+            assert!(route.last_archived < first && route.foreign_after.is_some(), "{route:?}");
+        }
+        let mut route = restore(FAILOVER, 280_000).expect("a route");
+        assert!(foreign::refuse(&mut route, &conflicts).is_err());
     }
 }
 

@@ -63,9 +63,9 @@ impl Staging {
         {
             return Err(error.into());
         }
-        let route = route?;
+        let mut route = route?;
         if is_own && order.history.is_none() {
-            self.live.refuse_conflicts(&route).await.map_err(refused)?;
+            self.live.refuse_conflicts(&mut route).await.map_err(refused)?;
         }
         let own = live.filter(|live| live.system == route.backup.system).map(|live| live.line());
         Ok((route, own))

@@ -42,7 +42,7 @@ pub(super) struct Feed<'f> {
     answers: pipe::Sender,
     /// The highest segment of the route that the server has asked for.
     asked: u64,
-    /// A segment that the archive lists and does not deliver, and why.
+    /// A segment that the archive lists and that was not delivered, and why.
     failed: Option<String>,
     /// The names of [`Self::lay_twins`].
     twins: Vec<String>,
@@ -123,6 +123,14 @@ impl<'f> Feed<'f> {
             return false;
         }
         self.asked = self.asked.max(number.unwrap_or(0));
+        if let Some(refusal) = &self.route.foreign_after
+            && number.is_some_and(|number| number > self.route.last_archived)
+        {
+            if !self.route.may_end_with_backup {
+                self.failed.get_or_insert_with(|| refusal.clone());
+            }
+            return false;
+        }
         let to = options.data_dir.join(if is_history {
             "pg_wal/RECOVERYHISTORY"
         } else {
