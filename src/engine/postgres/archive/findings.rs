@@ -1,6 +1,7 @@
 //! The primary looks for foreign WAL in its archive, and records what it finds in the data (R11).
 //!
-//! A finding must never depend on one host's memory, because it has to outlast a role change.
+//! A finding must never depend on one host's memory, because it has to outlast a role change. The primary's
+//! host only keeps a copy, for a restore while its server is down.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -11,7 +12,7 @@ use tokio::time::Instant;
 
 use super::backup::{segment_of, timeline_of};
 use super::catalog::{Catalog, Live};
-use super::foreign::{self, Finding, Findings};
+use super::foreign::{self, Finding, Findings, Kind};
 use super::keep::unasked;
 use super::route::Route;
 use crate::error::{DiskError, SqlError};
@@ -23,6 +24,8 @@ use crate::postgres::pgdata::durable;
 use crate::postgres::wal::{pg_wal, timeline_history};
 
 const QUESTION: Duration = Duration::from_secs(5);
+/// In the state directory: the findings as this host last saw them on its primary.
+const COPY: &str = "archive-timelines";
 
 fn read_bytes(path: &Path) -> Result<Vec<u8>, DiskError> {
     std::fs::read(path).map_err(|source| DiskError::Io { what: "read", path: path.into(), source })
@@ -38,26 +41,49 @@ fn record(service: &str, system: u64, findings: &Findings) -> String {
     let service = escape_literal(service);
     let row = |(timeline, it): (&u32, &Finding)| {
         let first = it.conflict_from.map_or("NULL".to_owned(), |number| number.to_string());
-        format!("({service}, {system}, {timeline}, {first}, {})", it.is_accepted)
+        format!("({service}, {system}, {timeline}, {first}, '{}')", it.kind.word())
     };
     format!(
         "BEGIN; SET LOCAL synchronous_commit = local;
          DO $$ BEGIN IF to_regclass('regent.archive_timeline') IS NULL THEN
            CREATE TABLE regent.archive_timeline (service text, system numeric, timeline bigint,
-             conflict_from bigint, is_accepted boolean NOT NULL,
+             conflict_from bigint, kind text NOT NULL,
              PRIMARY KEY (service, system, timeline));
            ALTER TABLE regent.archive_timeline OWNER TO {AGENT};
          END IF; END $$;
          INSERT INTO regent.archive_timeline VALUES {} ON CONFLICT (service, system, timeline)
-           DO UPDATE SET conflict_from = excluded.conflict_from, is_accepted = excluded.is_accepted;
+           DO UPDATE SET conflict_from = excluded.conflict_from, kind = excluded.kind
+           WHERE excluded.kind <> 'own';
          COMMIT",
         findings.iter().map(row).collect::<Vec<_>>().join(", ")
     )
 }
 
+/// The first line of a copy of the findings.
+fn title(service: &str, system: u64) -> String {
+    format!("# The timelines in the archive of {service}, system {system}. Written by Regent.\n")
+}
+
+fn copy_text(title: String, findings: &Findings) -> String {
+    findings.iter().fold(title, |text, (timeline, it)| {
+        let first = it.conflict_from.map_or("-".to_owned(), |number| number.to_string());
+        text + &format!("{timeline} {} {first}\n", it.kind.word())
+    })
+}
+
+/// `None`: the copy is of another archive or format.
+fn parse_copy(title: &str, text: &str) -> Option<Findings> {
+    let finding = |line: &str| {
+        let mut words = line.split(' ');
+        let (timeline, kind) = (words.next()?.parse().ok()?, Kind::from_word(words.next()?));
+        Some((timeline, Finding { conflict_from: words.next()?.parse().ok(), kind }))
+    };
+    text.strip_prefix(title)?.lines().map(finding).collect()
+}
+
 impl Postgres {
     /// The findings that the data has recorded for a system.
-    pub(super) async fn recorded_findings(&self, system: u64) -> Result<Findings, DiskError> {
+    async fn recorded_findings(&self, system: u64) -> Result<Findings, DiskError> {
         let service = escape_literal(&self.archive()?.service);
         let read = async {
             let by = Instant::now() + QUESTION;
@@ -68,18 +94,38 @@ impl Postgres {
                 return Ok(findings);
             }
             let sql = format!(
-                "SELECT timeline::oid, conflict_from, is_accepted FROM regent.archive_timeline
+                "SELECT timeline::oid, conflict_from, kind FROM regent.archive_timeline
                  WHERE service = {service} AND system = {system}"
             );
             for row in link.rows(what, &sql, by).await? {
                 let conflict_from =
                     get::<Option<i64>>(&row, "conflict_from")?.map(i64::unsigned_abs);
-                let finding = Finding { conflict_from, is_accepted: get(&row, "is_accepted")? };
+                let finding = Finding { conflict_from, kind: Kind::from_word(get(&row, "kind")?) };
                 findings.insert(get(&row, "timeline")?, finding);
             }
             Ok::<_, SqlError>(findings)
         };
         read.await.map_err(unasked)
+    }
+
+    /// The recorded findings, or this host's copy of them if the server does not answer. A server that is
+    /// down must not prevent a restore, so a host without a copy knows of none.
+    pub(super) async fn known_findings(&self, system: u64) -> Findings {
+        let copied = || {
+            let text = durable::read(&self.options.state_dir.join(COPY)).ok()??;
+            parse_copy(&title(&self.archive().ok()?.service, system), &text)
+        };
+        self.recorded_findings(system).await.ok().or_else(copied).unwrap_or_default()
+    }
+
+    /// Replaces this host's copy of the findings.
+    pub(super) fn copy_findings(&self, system: u64, findings: &Findings) {
+        let Ok(archive) = self.archive() else { return };
+        let text = copy_text(title(&archive.service, system), findings);
+        let path = self.options.state_dir.join(COPY);
+        if let Err(error) = durable::write_if_other(&path, &text, self.programs().owner) {
+            tracing::warn!(%error, "cannot keep a copy of the archive's timelines on this host");
+        }
     }
 
     /// Adds or replaces findings, on a primary.
@@ -92,37 +138,26 @@ impl Postgres {
         link.map_err(unasked)?.execute("record foreign timelines", &sql).await.map_err(unasked)
     }
 
-    /// The statements that give a restored copy the findings of the present data. `None`: there are none,
-    /// or the server is down, which must not prevent a restore.
+    /// The statements that give a restored copy the findings of the present data. `None`: none are known.
     pub(in crate::postgres) async fn findings_for_copy(&self) -> Option<String> {
         let system = Live::read(&self.options, self.programs()).await.ok()??.system;
-        let findings = self.recorded_findings(system).await.ok().filter(|it| !it.is_empty())?;
+        let findings = Some(self.known_findings(system).await).filter(|it| !it.is_empty())?;
         Some(record(&self.archive().ok()?.service, system, &findings))
     }
 
-    /// Fails if a restore would replay WAL that the present data has recorded as another server's, or that
-    /// blocks its archiver now. If the server is down, only the conflicts that the archive reveals are known.
+    /// Keeps a restore from replaying WAL that is known as another server's, or that blocks the archiver now.
     pub(in crate::postgres) async fn refuse_conflicts(
         &self,
         route: &mut Route,
     ) -> Result<(), String> {
-        let Ok(findings) = self.recorded_findings(route.backup.system).await else { return Ok(()) };
-        let mut conflicts = foreign::conflicts(&findings);
+        let mut findings = self.known_findings(route.backup.system).await;
         if let Ok(Some((live, due, catalog))) = self.look().await
             && live.system == route.backup.system
             && self.is_blocked_at(&live, due, &catalog).await
         {
-            conflicts.entry(live.timeline).or_insert(due);
+            foreign::add_conflict(&mut findings, live.timeline, due);
         }
-        foreign::refuse(route, &conflicts)?;
-        let timeline = route.line.timeline;
-        match findings.get(&timeline) {
-            Some(Finding { conflict_from: None, is_accepted: false }) => Err(format!(
-                "this time lies on timeline {timeline}, which another server has written. Choose a \
-                 history with --timeline"
-            )),
-            _ => Ok(()),
-        }
+        foreign::refuse_findings(route, &findings)
     }
 
     /// Records what the list of the archive reveals, and returns all findings.
@@ -141,7 +176,13 @@ impl Postgres {
             abandoned.extend(numbers.filter(|it| !others.contains_key(it)));
         }
         let found = catalog.new_findings(live, &findings, &abandoned);
-        self.record_findings(live.system, &found).await?;
+        match self.record_findings(live.system, &found).await {
+            // The next survey tries again, and the archive itself is in order.
+            Err(error) if found.values().all(|it| it.kind == Kind::Own) => {
+                tracing::warn!(%error, "cannot record the service's own timelines");
+            }
+            recorded => recorded?,
+        }
         findings.extend(found);
         Ok(findings)
     }
@@ -153,7 +194,7 @@ impl Postgres {
         catalog: &Catalog,
     ) -> Result<(), DiskError> {
         let mut findings = self.update_findings(live, catalog).await?;
-        findings.values_mut().for_each(|it| it.is_accepted = true);
+        foreign::acknowledge(&mut findings);
         self.record_findings(live.system, &findings).await
     }
 
@@ -204,7 +245,7 @@ impl Postgres {
         if conflict_from.is_none() {
             return Ok(());
         }
-        let finding = Finding { conflict_from, is_accepted: false };
+        let finding = Finding { conflict_from, kind: Kind::Foreign };
         self.record_findings(live.system, &[(parent.timeline, finding)].into()).await
     }
 
@@ -226,5 +267,20 @@ struct Scratch<'p>(&'p Path);
 impl Drop for Scratch<'_> {
     fn drop(&mut self) {
         let _ = layout::remove_tree(self.0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_of_the_findings_is_read_only_for_its_own_archive() {
+        let text = "# The timelines in the archive of orders, system 7. Written by Regent.\n\
+                    1 acknowledged 11\n2 own -\n3 foreign -\n";
+        let findings = parse_copy(&title("orders", 7), text).expect("a copy");
+        assert_eq!(findings[&1], Finding { conflict_from: Some(11), kind: Kind::Acknowledged });
+        assert_eq!(copy_text(title("orders", 7), &findings), text);
+        assert_eq!(parse_copy(&title("orders", 8), text), None);
     }
 }

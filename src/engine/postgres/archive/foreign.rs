@@ -12,6 +12,10 @@
 //! A timeline above the primary's own is foreign, unless the service has returned from it with `database
 //! back`. After the next promotion it looks like any abandoned timeline. So the primary records it in the
 //! data, where each later primary finds it. A conflicting file must never count as the service's WAL.
+//!
+//! A copy can also take a lower number that the service has left unused. The service itself begins its
+//! timelines in rising order, so the primary records its own timelines too. A lower one that appears after
+//! them is foreign. One that was there before may be left from a failover or a restore, and is not reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,13 +29,40 @@ use crate::postgres::wal::timeline_history::Line;
 /// By timeline: the first segment from which the archive's files are not those of the service.
 pub(super) type Conflicts = BTreeMap<u32, u64>;
 
-/// What the service knows about WAL that is not on its present history.
+/// What the service knows about a timeline of its archive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Finding {
     /// The first conflicting segment, if the service's own history has the same timeline number.
     pub conflict_from: Option<u64>,
-    /// It needs no report: the service wrote it, or an operator has acknowledged it.
-    pub is_accepted: bool,
+    pub kind: Kind,
+}
+
+/// Who has written a timeline, or its conflicting segments.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// Another server.
+    #[default]
+    Foreign,
+    /// Another server. An operator has acknowledged that, which ends only the report.
+    Acknowledged,
+    /// The service, as far as it can tell.
+    Own,
+}
+
+impl Kind {
+    /// Its stored form.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Foreign => "foreign",
+            Self::Acknowledged => "acknowledged",
+            Self::Own => "own",
+        }
+    }
+
+    /// A word of a later release is reported.
+    pub fn from_word(word: &str) -> Self {
+        [Self::Acknowledged, Self::Own].into_iter().find(|it| it.word() == word).unwrap_or_default()
+    }
 }
 
 /// By timeline.
@@ -40,6 +71,20 @@ pub(super) type Findings = BTreeMap<u32, Finding>;
 /// The conflicts among the findings. An acknowledgement does not make the files usable.
 pub(super) fn conflicts(findings: &Findings) -> Conflicts {
     findings.iter().filter_map(|(timeline, it)| Some((*timeline, it.conflict_from?))).collect()
+}
+
+/// Marks the foreign WAL as acknowledged by an operator.
+pub(super) fn acknowledge(findings: &mut Findings) {
+    for finding in findings.values_mut().filter(|it| it.kind == Kind::Foreign) {
+        finding.kind = Kind::Acknowledged;
+    }
+}
+
+/// Adds that the archive has other content from this segment on, unless the timeline has a conflict already.
+pub(super) fn add_conflict(findings: &mut Findings, timeline: u32, first: u64) {
+    if findings.get(&timeline).is_none_or(|it| it.conflict_from.is_none()) {
+        findings.insert(timeline, Finding { conflict_from: Some(first), kind: Kind::Foreign });
+    }
 }
 
 /// Whether the segment of this name is among the conflicts.
@@ -106,20 +151,28 @@ impl Catalog {
         known: &Findings,
         abandoned: &BTreeSet<u32>,
     ) -> Findings {
-        let higher =
-            self.timeline_numbers(live.system).into_iter().filter(|it| *it > live.timeline);
-        let higher = higher.map(|timeline| {
-            (timeline, Finding { conflict_from: None, is_accepted: abandoned.contains(&timeline) })
+        let line = live.line();
+        // When this timeline was recorded, the archive had the service's lower ones already.
+        let surveyed = known.range(..=live.timeline).rev().find(|(_, it)| it.kind == Kind::Own);
+        let may_be_own = surveyed.map_or(0, |(timeline, _)| *timeline)..=live.timeline;
+        let listed = self.timeline_numbers(live.system).into_iter().map(|timeline| {
+            let is_own = may_be_own.contains(&timeline)
+                || abandoned.contains(&timeline)
+                || line.ancestors.iter().any(|it| it.timeline == timeline);
+            let kind = if is_own { Kind::Own } else { Kind::Foreign };
+            (timeline, Finding { conflict_from: None, kind })
         });
-        let reused = self.reused_timelines(live.system, &live.line()).into_iter();
+        // A partial list may lack some of the service's own timelines, which would seem to appear later.
+        let listed = listed.filter(|(_, it)| it.kind != Kind::Own || self.unreadable.is_empty());
+        let reused = self.reused_timelines(live.system, &line).into_iter();
         let reused = reused.map(|(timeline, first)| {
-            (timeline, Finding { conflict_from: Some(first), is_accepted: false })
+            (timeline, Finding { conflict_from: Some(first), kind: Kind::Foreign })
         });
         let is_new = |(timeline, found): &(u32, Finding)| {
             let known = known.get(timeline);
             known.is_none_or(|it| it.conflict_from.is_none() && found.conflict_from.is_some())
         };
-        higher.chain(reused).filter(is_new).collect()
+        listed.chain(reused).filter(is_new).collect()
     }
 
     /// The detail of the condition `archive_foreign`; `None`: there is nothing to report.
@@ -132,8 +185,9 @@ impl Catalog {
             ));
         }
         let listed = self.timeline_numbers(live.system);
-        let open =
-            findings.iter().filter(|(timeline, it)| !it.is_accepted && listed.contains(timeline));
+        let open = findings
+            .iter()
+            .filter(|(timeline, it)| it.kind == Kind::Foreign && listed.contains(timeline));
         let (timeline, finding) = open.max_by_key(|(_, it)| it.conflict_from.is_some())?;
         Some(match finding.conflict_from {
             Some(_) => format!(
@@ -168,6 +222,25 @@ pub(super) fn refuse(route: &mut Route, conflicts: &Conflicts) -> Result<(), Str
         format!(
             "the archive has another server's WAL in place of the segment {name}. Choose an earlier \
              time, or a time after a later backup"
+        )
+    })
+}
+
+/// Keeps the route from replaying WAL that the findings attribute to another server.
+pub(super) fn refuse_findings(route: &mut Route, findings: &Findings) -> Result<(), String> {
+    refuse(route, &conflicts(findings))?;
+    let others =
+        findings.iter().filter(|(_, it)| it.conflict_from.is_none() && it.kind != Kind::Own);
+    let others: Conflicts = others.map(|(timeline, _)| (*timeline, 0)).collect();
+    // A foreign ancestor of the service's own timeline is one that an operator has chosen for a restore.
+    let timeline = route.line.timeline;
+    if !others.contains_key(&timeline) {
+        return Ok(());
+    }
+    end_before(route, &others, |_| {
+        format!(
+            "this time lies on timeline {timeline}, which another server has written. Choose a history \
+             with --timeline"
         )
     })
 }

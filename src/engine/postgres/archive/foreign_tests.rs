@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use regent_core::time::WallMs;
 
 use super::catalog::Live;
-use super::foreign::{Finding, Findings, conflicts};
+use super::foreign::{Findings, Kind, acknowledge, conflicts, refuse_findings};
 use super::route::Wanted;
 use super::tests::{FAILOVER, catalog, find, route};
 
@@ -24,6 +24,22 @@ wal 7 000000050000000000000009 900 stop 800 810 890";
 fn live(timeline: u32, history: &str) -> Live {
     let histories = [(timeline, history.to_owned())].into();
     Live { system: 7, timeline, segment_bytes: 16 << 20, histories, ..Live::default() }
+}
+
+fn foreign(findings: &Findings) -> Vec<u32> {
+    findings
+        .iter()
+        .filter(|(_, it)| it.kind == Kind::Foreign)
+        .map(|(timeline, _)| *timeline)
+        .collect()
+}
+
+/// The findings after successive surveys, each of one list by one primary.
+fn surveyed(surveys: &[(&str, &Live)]) -> Findings {
+    surveys.iter().fold(Findings::new(), |mut known, (list, live)| {
+        known.extend(catalog(list).new_findings(live, &known, &BTreeSet::new()));
+        known
+    })
 }
 
 #[test]
@@ -54,12 +70,12 @@ fn a_foreign_timeline_is_reported_beyond_the_next_promotion_until_it_is_accepted
     let (before, after) = (live(3, "1 0/5000100"), live(5, "1 0/5000100\n3 0/7000100"));
     assert_eq!(archive.highest_timeline(&before), Some(4));
     let mut findings = archive.new_findings(&before, &Findings::new(), &none);
-    assert_eq!(findings, [(4, Finding::default())].into());
+    assert_eq!(foreign(&findings), [4]);
     assert_eq!(archive.new_findings(&after, &findings, &none), Findings::new());
     let detail = archive.describe_findings(&after, &findings).expect("a condition");
     assert!(detail.contains("has written timeline 4"), "{detail}");
     assert_eq!(catalog(FAILOVER).describe_findings(&after, &findings), None, "it has expired");
-    findings.insert(4, Finding { conflict_from: None, is_accepted: true });
+    acknowledge(&mut findings);
     assert_eq!(archive.describe_findings(&after, &findings), None);
 
     let after_back = archive.new_findings(&before, &Findings::new(), &[4].into());
@@ -87,4 +103,45 @@ fn a_timeline_that_two_servers_have_used_ends_the_window_and_is_never_replayed()
     };
     assert!(is_refused(850, "5", None) && !is_refused(150, "5", None));
     assert!(is_refused(460, "4", Some(&live(4, OWN_FOUR))) && !is_refused(460, "4", None));
+}
+
+#[test]
+fn a_restore_refuses_a_foreign_timeline_also_after_it_is_acknowledged() {
+    let (text, three) = (format!("{FAILOVER}\n{COPY}"), live(3, "1 0/5000100"));
+    let refusal = |to_s: u64, findings: &Findings| {
+        let (to, history) = (Some(WallMs(to_s * 1_000)), "4".parse().ok());
+        let wanted = Wanted { to, history, ..Wanted::default() };
+        refuse_findings(&mut find(&text, wanted, None).expect("a route"), findings).err()
+    };
+    let mut findings = surveyed(&[(&text, &three)]);
+    assert!(refusal(625, &findings).is_some_and(|why| why.contains("timeline 4")));
+    acknowledge(&mut findings);
+    assert!(refusal(625, &findings).is_some(), "acknowledged");
+    assert_eq!(refusal(150, &findings), None, "before the fork, the WAL is the service's");
+
+    let mut after_back = catalog(&text).new_findings(&three, &Findings::new(), &[4].into());
+    acknowledge(&mut after_back);
+    assert_eq!(refusal(625, &after_back), None);
+}
+
+#[test]
+fn a_lower_timeline_is_foreign_only_if_it_appears_after_a_higher_one_of_the_service() {
+    let (three, six) = (live(3, "1 0/5000100"), live(6, "1 0/5000100\n3 0/7000100"));
+    let eight = live(8, "1 0/5000100\n3 0/7000100\n6 0/8000100");
+    let own = format!("{FAILOVER}\nhistory 7 00000006.history 800 1 0/5000100 x;3 0/7000100 x");
+    let (both, partial) = (format!("{own}\n{COPY}"), format!("{own}\nunreadable repo2"));
+    assert_eq!(foreign(&surveyed(&[(&own, &six), (&both, &six)])), [4]);
+    assert_eq!(foreign(&surveyed(&[(&own, &six), (&both, &eight)])), [4], "after a role change");
+
+    for (surveys, why) in [
+        (&[(&*both, &six), (&both, &six)][..], "an earlier release has abandoned it"),
+        (&[(FAILOVER, &three), (&both, &six), (&both, &eight)], "a failover has abandoned it"),
+        (&[(FAILOVER, &six), (&both, &six)], "the archive was behind"),
+        (&[("", &six), (&both, &six)], "the repository was not mounted"),
+        (&[(&partial, &six), (&both, &six)], "a repository was unreadable"),
+    ] {
+        assert_eq!(foreign(&surveyed(surveys)), [0; 0], "{why}");
+    }
+    let kept = catalog(&both).new_findings(&six, &surveyed(&[(&own, &six)]), &[4].into());
+    assert_eq!(foreign(&kept), [0; 0], "the kept data was archived late");
 }

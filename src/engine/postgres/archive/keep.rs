@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::backup::{Backup, Retention, segment_of};
 use super::catalog::{Catalog, Live};
-use super::foreign::{self, Conflicts, Finding};
+use super::foreign::{self, Conflicts};
 use super::{SHORT, owner};
 use crate::capability::ArchiveSurvey;
 use crate::engine::Engine;
@@ -233,9 +233,9 @@ impl Postgres {
             self.record_systems(&archive.service, &known).await.map_err(unasked)?;
         }
         if self.is_blocked_at(&live, due, &catalog).await {
-            let blocked = Finding { conflict_from: Some(due), is_accepted: false };
-            findings.entry(live.timeline).or_insert(blocked);
+            foreign::add_conflict(&mut findings, live.timeline, due);
         }
+        self.copy_findings(live.system, &findings);
         let is_whole = catalog.unreadable.is_empty();
         // The first backup of a new service is the operator's to schedule.
         let expects_backup = !catalog.backups.is_empty()
@@ -339,9 +339,7 @@ impl Postgres {
             Some((live, due, catalog)) => {
                 let mut conflicts = catalog.reused_timelines(live.system, &live.line());
                 // The list is also needed while the server is down.
-                if let Ok(findings) = self.recorded_findings(live.system).await {
-                    conflicts.extend(foreign::conflicts(&findings));
-                }
+                conflicts.extend(foreign::conflicts(&self.known_findings(live.system).await));
                 let own = catalog.clone().without(live.system, &conflicts, live.segment_bytes);
                 let current = own.coverage(&live, due).current;
                 (catalog, current)
