@@ -22,7 +22,7 @@ mod tests;
 mod window;
 #[cfg(test)]
 mod window_tests;
-mod writer;
+pub(super) mod writer;
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;

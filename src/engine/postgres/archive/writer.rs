@@ -1,19 +1,25 @@
 //! Whether another server is still writing into the archive that a new service is about to continue (R11).
 //!
 //! A recent segment proves nothing, because a service is often restored seconds after its loss. A primary
-//! archives at least once a minute, so the builder watches until the archive either grows or has been quiet
-//! for longer than that. The time of the restore itself counts, so a long restore does not wait at all.
+//! archives at least once per `archive_timeout`, so the builder watches until the archive either grows or has
+//! been quiet for longer than that.
+//! The time of the restore itself counts, so a long restore does not wait at all.
 
+use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use regent_core::cutover::{CutoverOrder, Depth, Goal};
+use regent_core::spec::Parameters;
 use regent_core::time::WallMs;
 use tokio::time::Instant;
 
 use super::catalog::{Catalog, Live};
 use crate::capability::{Progress, StageError};
 use crate::error::DiskError;
+use crate::postgres::config::{alter_system, conf_files, overridden};
 use crate::postgres::instance::Postgres;
+use crate::postgres::names::FILE;
+use crate::postgres::pgdata::durable;
 
 /// Regent's `archive_timeout`.
 const USUAL_INTERVAL: Duration = Duration::from_secs(60);
@@ -24,6 +30,32 @@ const MARGIN: Duration = Duration::from_secs(30);
 /// A service that is being deleted still archives its last segments for this long.
 const LAST_SEGMENTS_WITHIN: Duration = Duration::from_secs(30);
 const LOOK_AGAIN: Duration = Duration::from_secs(3);
+/// The intervals of this long before the newest segment count as the writer's present habit.
+const RECENT_MS: u64 = 24 * 3_600_000;
+/// Fewer long intervals in a row may be outages, which must not delay a recovery.
+const IN_A_ROW: usize = 3;
+
+fn archive_timeout(settings: &Parameters) -> Option<Duration> {
+    let micros = overridden::amount(settings.get("archive_timeout")?, "s")?;
+    Duration::try_from_secs_f64(micros / 1e6).ok()
+}
+
+/// The `archive_timeout` of the server whose backup is in `dir`.
+pub(in crate::postgres) fn timeout_in_backup(dir: &Path) -> Result<Option<Duration>, DiskError> {
+    let texts =
+        [durable::read(&dir.join(FILE))?, durable::read(&dir.join("postgresql.auto.conf"))?];
+    Ok(archive_timeout(&conf_files::settings(texts.iter().flatten().map(String::as_str))))
+}
+
+/// The longest interval that the writer has kept up recently, by the ascending times of its segments. The
+/// last intervals alone do not show it, because a burst of writes fills segments early.
+fn sustained_interval(times_ms: &[u64]) -> Option<Duration> {
+    let newest = times_ms.last()?;
+    let recent = times_ms.windows(2).filter(|it| newest - it[1] <= RECENT_MS);
+    let intervals: Vec<_> = recent.map(|it| it[1] - it[0]).collect();
+    let runs = intervals.windows(intervals.len().clamp(1, IN_A_ROW));
+    runs.filter_map(|run| run.iter().min()).max().map(|ms| Duration::from_millis(*ms))
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
@@ -36,6 +68,8 @@ enum Verdict {
 /// Successive lists of one archive.
 #[derive(Debug, Default)]
 struct Watch {
+    /// The writer's `archive_timeout`, if a setting reveals it.
+    timeout: Option<Duration>,
     previous: Option<Catalog>,
     /// When a new segment last appeared, since the first list.
     grew_after: Option<Duration>,
@@ -61,9 +95,7 @@ impl Watch {
             Some(grew_after) => elapsed - grew_after,
             None => Duration::from_millis(now.0.saturating_sub(*newest)).max(elapsed),
         };
-        let intervals =
-            times.windows(2).rev().take(3).map(|it| Duration::from_millis(it[1] - it[0]));
-        let interval = intervals.min().unwrap_or(USUAL_INTERVAL);
+        let interval = sustained_interval(&times).max(self.timeout).unwrap_or(USUAL_INTERVAL);
         match (interval.clamp(USUAL_INTERVAL, LONGEST_INTERVAL) + MARGIN).checked_sub(quiet_for) {
             Some(left) => Verdict::Undecided(left),
             None => Verdict::Quiet,
@@ -109,20 +141,24 @@ impl Postgres {
         Ok(self.archive_to_join(order).await?.map(|_| note.to_owned()))
     }
 
-    /// The value of `Staged::is_archive_in_use`.
+    /// The value of `Staged::is_archive_in_use`. `in_backup` is the restored backup's `archive_timeout`.
     ///
     /// # Errors
     /// When the archive cannot be listed, or is in use and the coordinators cannot ask for approval.
     pub(in crate::postgres) async fn is_archive_in_use(
         &self,
         order: &CutoverOrder,
+        in_backup: Option<Duration>,
         progress: Progress<'_>,
     ) -> Result<Option<bool>, StageError> {
         if order.depth != Depth::Whole {
             return Ok(None);
         }
         let Some(mut catalog) = self.archive_to_join(order).await? else { return Ok(None) };
-        let (mut watch, begun) = (Watch::default(), Instant::now());
+        // The setting may have changed since the backup, and a namesake is often declared by the same file.
+        let declared = alter_system::asked(&self.options).ok().and_then(|it| archive_timeout(&it));
+        let timeout = in_backup.max(declared);
+        let (mut watch, begun) = (Watch { timeout, ..Watch::default() }, Instant::now());
         let is_in_use = loop {
             let now = WallMs(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64);
             match watch.judge(catalog, begun.elapsed(), now) {
@@ -155,7 +191,10 @@ mod tests {
     /// The verdict, and the seconds that it took, if the watch begins at second 10,000 and segments are
     /// archived at these seconds. The storage's clock is `ahead_s` seconds ahead.
     fn watch(archived_at_s: &[u64], ahead_s: u64) -> (Verdict, u64) {
-        let mut watch = Watch::default();
+        judge(Watch::default(), archived_at_s, ahead_s)
+    }
+
+    fn judge(mut watch: Watch, archived_at_s: &[u64], ahead_s: u64) -> (Verdict, u64) {
         for elapsed_s in 0.. {
             let (mut catalog, now_s) = (Catalog::default(), 10_000 + elapsed_s);
             for at_s in archived_at_s.iter().filter(|at_s| **at_s <= now_s) {
@@ -174,6 +213,21 @@ mod tests {
         assert_eq!(watch(&[9_930, 9_990, 10_050], 0), (Verdict::InUse, 50));
         assert_eq!(watch(&[9_950, 10_010, 10_070], 0), (Verdict::InUse, 70));
         assert_eq!(watch(&[9_200, 9_500, 9_800, 10_100], 0), (Verdict::InUse, 100), "every 5 min");
+    }
+
+    #[test]
+    fn a_burst_does_not_hide_a_long_archive_timeout() {
+        let burst = [9_800, 9_801, 9_802, 9_803, 10_103];
+        let steady = [&[8_800, 9_100, 9_400, 9_700][..], &burst].concat();
+        assert_eq!(watch(&steady, 0), (Verdict::InUse, 103));
+
+        let timeout = archive_timeout(&conf_files::settings(["archive_timeout = '5min'"]));
+        assert_eq!(judge(Watch { timeout, ..Watch::default() }, &burst, 0), (Verdict::InUse, 103));
+    }
+
+    #[test]
+    fn earlier_outages_do_not_delay_a_recovery() {
+        assert_eq!(watch(&[8_000, 8_060, 8_900, 9_740, 9_800], 0), (Verdict::Quiet, 0));
     }
 
     #[test]

@@ -22,7 +22,7 @@ const IN_FORCE: &str = "SELECT lower(name) AS name, setting, coalesce(unit, '') 
     AND (NOT pending_restart OR name = 'shared_preload_libraries')";
 
 /// A number with its unit, in bytes or microseconds. A bare number counts in `unit`.
-fn amount(text: &str, unit: &str) -> Option<f64> {
+pub(crate) fn amount(text: &str, unit: &str) -> Option<f64> {
     let (number, own) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
     let factor = match own.trim() {
         "" if unit.is_empty() => 1.0,

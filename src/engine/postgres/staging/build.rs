@@ -58,7 +58,8 @@ impl Staging {
             };
         }
         notes.insert(0, format!("the copy took {:.1} s", begun.elapsed().as_secs_f64()));
-        staged.is_archive_in_use = self.live.is_archive_in_use(order, progress).await?;
+        staged.is_archive_in_use =
+            self.live.is_archive_in_use(order, self.archive_timeout, progress).await?;
         Ok((notes, staged))
     }
 

@@ -177,6 +177,8 @@ pub struct Staging {
     /// The same on a standby: `staged` is such a copy, and still of the old version.
     is_prepared: bool,
     differences: Differences,
+    /// That of the server whose backup was restored.
+    archive_timeout: Option<Duration>,
 }
 
 impl Staging {
@@ -197,6 +199,7 @@ impl Staging {
             followed: None,
             is_prepared: false,
             differences: Differences::default(),
+            archive_timeout: None,
         }
     }
 

@@ -19,7 +19,7 @@ use crate::capability::{Progress, StageError};
 use crate::orders::Source;
 use crate::postgres::archive::backup::segment_of;
 use crate::postgres::archive::route::Route;
-use crate::postgres::archive::word;
+use crate::postgres::archive::{word, writer};
 use crate::postgres::basebackup::{layout, paths, writeback};
 use crate::postgres::config::host_files;
 use crate::postgres::connection::link::{Link, get};
@@ -55,13 +55,14 @@ pub(super) struct Recovered {
 }
 
 impl Copy {
-    /// Has the backup program write a backup, and closes the copy. Returns the program's warnings.
+    /// Has the backup program write a backup, and closes the copy. Returns the program's warnings, and the
+    /// backup's `archive_timeout`.
     pub(super) async fn restore(
         &self,
         archive: &Archive,
         route: &Route,
         progress: Progress<'_>,
-    ) -> Result<Vec<String>, StageError> {
+    ) -> Result<(Vec<String>, Option<Duration>), StageError> {
         let (options, programs, backup) = (&self.options, &self.programs, &route.backup);
         let dir = &options.data_dir;
         durable::make_dir(dir, programs.owner)?;
@@ -77,10 +78,12 @@ impl Copy {
                 }
             }
         };
+        let archive_timeout = writer::timeout_in_backup(dir)?;
         self.make_wal_dir()?;
         host_files::put_back(options, programs, dir).await?;
         pg_rewind::close_copy(options, programs)?;
-        Ok(warnings.iter().map(|it| format!("the backup program warns: {it}")).collect())
+        let warnings = warnings.iter().map(|it| format!("the backup program warns: {it}"));
+        Ok((warnings.collect(), archive_timeout))
     }
 
     /// Gives the copy a directory for its WAL, on the disk that this host has for that.

@@ -1,5 +1,7 @@
 //! The builder's steps of a restore.
 
+use std::time::Duration;
+
 use regent_core::calendar::utc;
 use regent_core::cutover::{CutoverOrder, Goal};
 use regent_core::role::Lsn;
@@ -33,6 +35,7 @@ struct Replayed {
     /// From where on the instance's own commits are given up; `None`: its data is of another system.
     lost_from: Option<Lsn>,
     warnings: Vec<String>,
+    archive_timeout: Option<Duration>,
 }
 
 impl Staging {
@@ -65,7 +68,8 @@ impl Staging {
                 "the moment lies within DROP DATABASE {database}, so the restore ends before it"
             ));
         }
-        let (options, Replayed { copy, server, redo, fork, newest, lost_from, warnings }) =
+        self.archive_timeout = done.archive_timeout;
+        let (options, Replayed { copy, server, redo, fork, newest, lost_from, warnings, .. }) =
             (self.live.options.clone(), done);
         notes.extend(warnings);
         notes.push(match newest {
@@ -138,13 +142,22 @@ impl Staging {
             };
             let Recovered { server, redo, fork, newest } =
                 copy.recover(start, from, to, reach, tell).await?;
-            let (lost_from, warnings) = (Some(fork), Vec::new());
-            return Ok(Replayed { copy, server, redo, fork, newest, lost_from, warnings });
+            let (lost_from, warnings, archive_timeout) = (Some(fork), Vec::new(), None);
+            return Ok(Replayed {
+                copy,
+                server,
+                redo,
+                fork,
+                newest,
+                lost_from,
+                warnings,
+                archive_timeout,
+            });
         }
         let archive = self.archive(of)?;
         let (route, own) = self.route(&archive, target.to, order).await?;
         let copy = self.copy_of(order, route.backup.version)?;
-        let mut warnings = copy.restore(&archive, &route, progress).await?;
+        let (mut warnings, archive_timeout) = copy.restore(&archive, &route, progress).await?;
         let wal = (&archive, &route, own.as_ref().map(|_| options.data_dir.join("pg_wal")));
         let (Recovered { server, redo, fork, newest }, shortfall) =
             copy.recover_archived(wal, (target, order.timeline), reach, progress).await?;
@@ -152,7 +165,7 @@ impl Staging {
         // On another history, all that the instance has beyond the common part is given up. The replay may
         // have stopped before the two lines part.
         let lost_from = own.map(|own| route.line.parts_from(fork, &own).unwrap_or(fork).min(fork));
-        Ok(Replayed { copy, server, redo, fork, newest, lost_from, warnings })
+        Ok(Replayed { copy, server, redo, fork, newest, lost_from, warnings, archive_timeout })
     }
 
     /// The failure of a standby's clone. A wrong page checksum in a restored copy comes from its backup.

@@ -82,7 +82,7 @@ impl Recipe {
             )));
         }
         let copy = Copy { programs: options.programs(route.backup.version)?, options };
-        let warnings = copy.restore(&self.archive, &route, progress).await?;
+        let (warnings, _) = copy.restore(&self.archive, &route, progress).await?;
         let wal = (&self.archive, &route, None);
         let (Recovered { server, newest, .. }, _) =
             copy.recover_archived(wal, (Target::default(), 0), Reach::Nothing, progress).await?;
