@@ -138,26 +138,36 @@ impl Postgres {
         link.map_err(unasked)?.execute("record foreign timelines", &sql).await.map_err(unasked)
     }
 
-    /// The statements that give a restored copy the findings of the present data. `None`: none are known.
-    pub(in crate::postgres) async fn findings_for_copy(&self) -> Option<String> {
-        let system = Live::read(&self.options, self.programs()).await.ok()??.system;
-        let findings = Some(self.known_findings(system).await).filter(|it| !it.is_empty())?;
-        Some(record(&self.archive().ok()?.service, system, &findings))
-    }
-
-    /// Keeps a restore from replaying WAL that is known as another server's, or that blocks the archiver now.
-    pub(in crate::postgres) async fn refuse_conflicts(
-        &self,
-        route: &mut Route,
-    ) -> Result<(), String> {
-        let mut findings = self.known_findings(route.backup.system).await;
+    /// The known findings, and the conflict that blocks the archiver now.
+    async fn present_findings(&self, system: u64) -> Findings {
+        let mut findings = self.known_findings(system).await;
         if let Ok(Some((live, due, catalog))) = self.look().await
-            && live.system == route.backup.system
+            && live.system == system
             && self.is_blocked_at(&live, due, &catalog).await
         {
             foreign::add_conflict(&mut findings, live.timeline, due);
         }
-        foreign::refuse_findings(route, &findings)
+        findings
+    }
+
+    /// The statements that give a restored copy the findings of the present data. `None`: none are known.
+    pub(in crate::postgres) async fn findings_for_copy(&self) -> Option<String> {
+        let service = &self.archive().ok()?.service;
+        let system = Live::read(&self.options, self.programs()).await.ok()??.system;
+        let findings = self.present_findings(system).await;
+        (!findings.is_empty()).then(|| record(service, system, &findings))
+    }
+
+    /// Keeps a restore from replaying WAL that is known as another server's. An operator can choose a foreign
+    /// timeline, but not a conflict, because its number is also that of the service's own history.
+    pub(in crate::postgres) async fn refuse_foreign(
+        &self,
+        route: &mut Route,
+        is_chosen: bool,
+    ) -> Result<(), String> {
+        let findings = self.present_findings(route.backup.system).await;
+        foreign::refuse(route, &foreign::conflicts(&findings))?;
+        if is_chosen { Ok(()) } else { foreign::refuse_timelines(route, &findings) }
     }
 
     /// Records what the list of the archive reveals, and returns all findings.

@@ -226,9 +226,8 @@ pub(super) fn refuse(route: &mut Route, conflicts: &Conflicts) -> Result<(), Str
     })
 }
 
-/// Keeps the route from replaying WAL that the findings attribute to another server.
-pub(super) fn refuse_findings(route: &mut Route, findings: &Findings) -> Result<(), String> {
-    refuse(route, &conflicts(findings))?;
+/// Keeps the route from following a timeline that another server has begun.
+pub(super) fn refuse_timelines(route: &mut Route, findings: &Findings) -> Result<(), String> {
     let others =
         findings.iter().filter(|(_, it)| it.conflict_from.is_none() && it.kind != Kind::Own);
     let others: Conflicts = others.map(|(timeline, _)| (*timeline, 0)).collect();

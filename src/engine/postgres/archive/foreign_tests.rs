@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use regent_core::time::WallMs;
 
 use super::catalog::Live;
-use super::foreign::{Findings, Kind, acknowledge, conflicts, refuse_findings};
+use super::foreign::{Findings, Kind, acknowledge, conflicts, refuse_timelines};
 use super::route::Wanted;
 use super::tests::{FAILOVER, catalog, find, route};
 
@@ -111,7 +111,7 @@ fn a_restore_refuses_a_foreign_timeline_also_after_it_is_acknowledged() {
     let refusal = |to_s: u64, findings: &Findings| {
         let (to, history) = (Some(WallMs(to_s * 1_000)), "4".parse().ok());
         let wanted = Wanted { to, history, ..Wanted::default() };
-        refuse_findings(&mut find(&text, wanted, None).expect("a route"), findings).err()
+        refuse_timelines(&mut find(&text, wanted, None).expect("a route"), findings).err()
     };
     let mut findings = surveyed(&[(&text, &three)]);
     assert!(refusal(625, &findings).is_some_and(|why| why.contains("timeline 4")));

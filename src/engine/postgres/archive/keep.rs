@@ -101,7 +101,13 @@ impl Postgres {
             return Ok(0);
         }
         self.demand_own_archive().await?;
-        self.push_ready(dir, |name| segment_of(name, own.segment_bytes).is_some()).await
+        // The backup program would refuse forever what another server has archived first.
+        let conflicts = foreign::conflicts(&self.known_findings(own.system_identifier).await);
+        let size = own.segment_bytes;
+        let is_wanted = |name: &str| {
+            segment_of(name, size).is_some() && !foreign::is_conflict(&conflicts, name, size)
+        };
+        self.push_ready(dir, is_wanted).await
     }
 
     /// Archives the wanted files that the archiver of a stopped server has left, and returns their number.

@@ -64,8 +64,8 @@ impl Staging {
             return Err(error.into());
         }
         let mut route = route?;
-        if is_own && order.history.is_none() {
-            self.live.refuse_conflicts(&mut route).await.map_err(refused)?;
+        if is_own {
+            self.live.refuse_foreign(&mut route, order.history.is_some()).await.map_err(refused)?;
         }
         let own = live.filter(|live| live.system == route.backup.system).map(|live| live.line());
         Ok((route, own))

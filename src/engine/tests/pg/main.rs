@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod adopt;
+mod archives;
 mod audit;
 mod catalog;
 mod copies;

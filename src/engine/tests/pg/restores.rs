@@ -84,7 +84,7 @@ async fn a_standby_asks_the_archive_only_for_wal_that_is_gone_and_no_role_change
     assert!(!standby.pg.reads_archive(false).await.unwrap());
 }
 
-fn restore_from_standby(to: WallMs) -> CutoverOrder {
+pub fn restore_from_standby(to: WallMs) -> CutoverOrder {
     let (of, delayed) = ("orders".parse().unwrap(), Some("b".parse().unwrap()));
     CutoverOrder {
         id: Revision(7),

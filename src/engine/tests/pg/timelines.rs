@@ -1,13 +1,9 @@
 //! Timeline numbers that repeat: two standbys of the same primary, each promoted without the other
 //! knowing of it.
 
-use std::fs;
-use std::time::{Duration, Instant};
-
-use regent_engine::postgres::Archive;
 use regent_engine::{ChangeError, Engine, RebuildError, SqlError, StartAs, SyncNames};
 
-use crate::rig::{LONG, Node, Rig, epoch, give};
+use crate::rig::{LONG, Node, Rig, epoch};
 
 /// Takes a standby off its upstream, as far as it is, and makes it a primary.
 pub async fn promote(node: &Node, number: u64, timeline: u32) -> u32 {
@@ -156,57 +152,6 @@ async fn a_standby_follows_two_promotions_within_one_segment_of_a_service_that_a
 
     away.start(&StartAs::Standby { upstream: Some(new.upstream_of("c")) }).await;
     away.until("at epoch 3", |o| o.position.epoch == epoch(3)).await;
-}
-
-/// A backup program that stores files in the directory `$0`, and refuses other content under a stored name.
-const STORE: &str =
-    r#"to="$0/${2##*/}"; if [ -e "$to" ]; then cmp "$2" "$to"; else cp "$2" "$to"; fi"#;
-
-/// Ends the primary's segment, and waits until the archiver has stored a file or has failed.
-async fn archives_segment(rig: &Rig, node: &Node) -> Result<String, String> {
-    let admin = node.admin(rig).await;
-    let text =
-        async |sql: &str| admin.query_one(sql, &[]).await.unwrap().get::<_, Option<String>>(0);
-    admin.batch_execute("CREATE TEMP TABLE w ()").await.unwrap();
-    let name = text("SELECT pg_walfile_name(pg_switch_wal())").await.unwrap();
-    let began = Instant::now();
-    while text("SELECT last_archived_wal FROM pg_stat_archiver").await.as_ref() != Some(&name) {
-        if let Some(failed) = text("SELECT last_failed_wal FROM pg_stat_archiver").await {
-            return Err(failed);
-        }
-        assert!(began.elapsed() < LONG, "{}", node.log());
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    Ok(name)
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_promotions_from_one_segment_do_not_block_the_archiver() {
-    let rig = Rig::new();
-    let (old, store) = (rig.primary("a").await, rig.base.join("store"));
-    fs::create_dir(&store).unwrap();
-    give(&store);
-    let program = ["/bin/sh", "-c", STORE, store.to_str().unwrap()].map(str::to_owned).to_vec();
-    let archive = Archive { program, service: "orders".to_owned() };
-    let [mut first, mut second] =
-        ["b", "c"].map(|name| rig.node_with(name, |it| it.archive = Some(archive.clone())));
-    for node in [&mut first, &mut second] {
-        node.pg.clone_from(&old.source(), false, &|_| ()).await.unwrap();
-        node.start(&StartAs::Standby { upstream: Some(old.upstream_of(node.name)) }).await;
-    }
-    for (node, timeline) in [(&first, 2), (&second, 3)] {
-        old.app(&rig).await.batch_execute("INSERT INTO t VALUES (1)").await.unwrap();
-        let end = old.pg.observe(LONG).await.unwrap().position.end;
-        node.until("as far", |o| o.replayed >= end).await;
-        promote(node, timeline.into(), timeline).await;
-        assert!(store.join(archives_segment(&rig, node).await.unwrap()).exists());
-    }
-    assert!(second.log().contains(".partial differ"), "{}", second.log());
-
-    // A whole segment is never skipped.
-    let next = second.value(&rig, "SELECT pg_walfile_name(pg_current_wal_insert_lsn())").await;
-    fs::write(store.join(&next), "other content").unwrap();
-    assert_eq!(archives_segment(&rig, &second).await, Err(next));
 }
 
 /// The second of two standbys has more WAL of `old` than the first one, which is then promoted.

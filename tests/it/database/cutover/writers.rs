@@ -6,7 +6,9 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::Duration;
 
+use regent_core::calendar::utc;
 use regent_core::spec::Mode;
+use regent_core::time::WallMs;
 use regent_lab::databases::SERVICE;
 
 use super::new_service::NewService;
@@ -139,6 +141,15 @@ async fn a_segment_with_other_content_ends_the_window_also_after_a_switchover() 
     within(LONG, "a second window", async || site.windows().len() == 2).await;
     assert!(site.explained().contains("cannot be restored"), "{}", site.explained());
     refused(&site.database("restore", &format!("--to {lost}")), &format!("segment {name}"));
+    let end = utc(WallMs(site.windows()[0].1));
+    well(&site.database("restore", &format!("--to {end} --rehearse")));
+
+    // In a copied repository, the times of the files do not tell which segments a restore needs.
+    let mut renew = Command::new("find");
+    renew.arg(store.join("repo/archive")).args(["-type", "f", "-exec", "touch", "{}", "+"]);
+    well(&renew.output().unwrap());
+    let rehearsal = site.database("restore", &format!("--to {lost} --rehearse"));
+    refused(&rehearsal, &format!("in place of the segment {name}"));
 
     // A restore keeps the finding, although its data is older.
     well(&site.database("restore", &format!("--to {clean} --yes --reason test")));

@@ -1,0 +1,153 @@
+//! An archive that has other content under a name of the primary's, or a timeline of another server (R11).
+
+use std::fs;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use regent_core::cutover::{CutoverOrder, Goal};
+use regent_core::time::WallMs;
+use regent_engine::postgres::staging::Staging;
+use regent_engine::postgres::{Archive, Postgres};
+use regent_engine::{Engine, StartAs};
+
+use crate::restores::restore_from_standby;
+use crate::rig::{LONG, Node, Rig, give};
+use crate::timelines::promote;
+
+/// A backup program that stores files in the directory `$0`. The file `backups` there has more lines of its list.
+const PROGRAM: &str = r#"cd "$REGENT_DATA_DIR"; stored="$0/${2##*/}"
+case $1 in
+  archive) if [ -e "$stored" ]; then cmp "$2" "$stored"; else cp "$2" "$stored"; fi ;;
+  fetch) cp "$stored" "$3" ;;
+  list)
+    system=$(od -An -tu8 -N8 global/pg_control)
+    cd "$0"
+    for name in *; do
+      case $name in
+        backups) cat backups ;;
+        *.history) echo history $system $name 1 "$(tr '\n' ';' <$name)" ;;
+        ????????????????????????) echo wal $system $name 1 ;;
+      esac
+    done ;;
+esac"#;
+
+fn store(rig: &Rig) -> PathBuf {
+    rig.base.join("store")
+}
+
+/// A standby that archives once it is promoted.
+async fn standby(rig: &Rig, name: &'static str, source: &Node) -> Node {
+    let store = store(rig);
+    fs::create_dir_all(&store).unwrap();
+    give(&store);
+    let program = ["/bin/sh", "-c", PROGRAM, store.to_str().unwrap()].map(str::to_owned).to_vec();
+    let archive = Archive { program, service: "orders".to_owned() };
+    let mut node = rig.node_with(name, |options| options.archive = Some(archive));
+    node.pg.clone_from(&source.source(), false, &|_| ()).await.unwrap();
+    node.start(&StartAs::Standby { upstream: Some(source.upstream_of(name)) }).await;
+    source.streams_to(name).await;
+    node
+}
+
+/// Ends the primary's segment, and waits until the archiver has stored it or has failed.
+async fn archives_segment(rig: &Rig, node: &Node) -> Result<String, String> {
+    let admin = node.admin(rig).await;
+    let text =
+        async |sql: &str| admin.query_one(sql, &[]).await.unwrap().get::<_, Option<String>>(0);
+    admin.batch_execute("CREATE TEMP TABLE w ()").await.unwrap();
+    let name = text("SELECT pg_walfile_name(pg_switch_wal())").await.unwrap();
+    let began = Instant::now();
+    while text("SELECT last_archived_wal FROM pg_stat_archiver").await.as_ref() != Some(&name) {
+        if let Some(failed) = text("SELECT last_failed_wal FROM pg_stat_archiver").await {
+            return Err(failed);
+        }
+        assert!(began.elapsed() < LONG, "{}", node.log());
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    Ok(name)
+}
+
+/// Stores other content under the name of the primary's present segment, and returns that name.
+async fn take_next_name(rig: &Rig, node: &Node) -> String {
+    let next = node.value(rig, "SELECT pg_walfile_name(pg_current_wal_insert_lsn())").await;
+    fs::write(store(rig).join(&next), "other content").unwrap();
+    next
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_promotions_from_one_segment_do_not_block_the_archiver() {
+    let rig = Rig::new();
+    let old = rig.primary("a").await;
+    let (first, second) = (standby(&rig, "b", &old).await, standby(&rig, "c", &old).await);
+    for (node, timeline) in [(&first, 2), (&second, 3)] {
+        old.app(&rig).await.batch_execute("INSERT INTO t VALUES (1)").await.unwrap();
+        let end = old.pg.observe(LONG).await.unwrap().position.end;
+        node.until("as far", |o| o.replayed >= end).await;
+        promote(node, timeline.into(), timeline).await;
+        assert!(store(&rig).join(archives_segment(&rig, node).await.unwrap()).exists());
+    }
+    assert!(second.log().contains(".partial differ"), "{}", second.log());
+
+    let next = take_next_name(&rig, &second).await;
+    assert_eq!(archives_segment(&rig, &second).await, Err(next), "no whole segment is skipped");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lower_timeline_that_appears_later_is_reported_until_it_is_acknowledged() {
+    let rig = Rig::new();
+    let old = rig.primary("a").await;
+    let primary = standby(&rig, "b", &old).await;
+    let begin = |name: &str| fs::write(store(&rig).join(name), "1\t0/1000100\tx\n").unwrap();
+    begin("00000002.history");
+    promote(&primary, 2, 5).await;
+    archives_segment(&rig, &primary).await.unwrap();
+    assert_eq!(primary.pg.survey_archive().await.unwrap().foreign, None);
+
+    begin("00000003.history");
+    let detail = primary.pg.survey_archive().await.unwrap().foreign;
+    assert!(detail.as_ref().is_some_and(|it| it.contains("timeline 3")), "{detail:?}");
+    primary.pg.claim_archive().await.unwrap();
+    assert_eq!(primary.pg.survey_archive().await.unwrap().foreign, None);
+    let kinds = "SELECT string_agg(kind, ' ' ORDER BY timeline) FROM regent.archive_timeline";
+    let row = primary.agent(&rig).await.query_one(kinds, &[]).await.unwrap();
+    assert_eq!(row.get::<_, &str>(0), "own acknowledged own");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_refuses_conflicting_wal_with_a_chosen_history_and_without_a_server() {
+    let rig = Rig::new();
+    let old = rig.primary("a").await;
+    let mut primary = standby(&rig, "b", &old).await;
+    promote(&primary, 2, 2).await;
+    archives_segment(&rig, &primary).await.unwrap();
+    let backup = "SELECT concat_ws(' ', 'backup one', system_identifier,
+            current_setting('server_version_num')::int / 10000, '1 1 0', pg_walfile_name(lsn), lsn, lsn)
+        FROM pg_control_system(), pg_current_wal_insert_lsn() lsn";
+    fs::write(store(&rig).join("backups"), primary.value(&rig, backup).await + "\n").unwrap();
+    archives_segment(&rig, &primary).await.unwrap();
+    let name = take_next_name(&rig, &primary).await;
+    archives_segment(&rig, &primary).await.unwrap_err();
+    assert!(primary.pg.survey_archive().await.unwrap().foreign.is_some());
+
+    let live = Arc::new(Postgres::new(primary.options.clone()).unwrap());
+    let staging = Staging::new(live, Arc::new(primary.handle()), "a".parse().unwrap());
+    let is_refused = async |history: &str| {
+        let goal = Goal::Restore { of: "orders".parse().unwrap(), to: None, delayed: None };
+        let order =
+            CutoverOrder { goal, history: history.parse().ok(), ..restore_from_standby(WallMs(0)) };
+        let plan = staging.check(&order, None).await.map_err(|why| why.to_string());
+        assert!(
+            plan.as_ref().is_err_and(|why| why.contains(&format!("segment {name}"))),
+            "{plan:?}"
+        );
+    };
+    is_refused("").await;
+    is_refused("2").await;
+    primary.crash();
+    is_refused("").await;
+    // After a rewind, only the host's copy of the findings is left.
+    let state = format!("pg_wal/archive_status/{name}.ready");
+    fs::remove_file(primary.options.data_dir.join(state)).unwrap();
+    is_refused("").await;
+}
