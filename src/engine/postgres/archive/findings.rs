@@ -20,7 +20,7 @@ use crate::postgres::basebackup::{layout, owned};
 use crate::postgres::connection::link::{For, Link, get};
 use crate::postgres::instance::Postgres;
 use crate::postgres::names::AGENT;
-use crate::postgres::pgdata::durable;
+use crate::postgres::pgdata::{durable, pg_control};
 use crate::postgres::wal::{pg_wal, timeline_history};
 
 const QUESTION: Duration = Duration::from_secs(5);
@@ -195,6 +195,29 @@ impl Postgres {
         }
         findings.extend(found);
         Ok(findings)
+    }
+
+    /// On a primary: records the later timelines of the kept data as the service's own, before that data is
+    /// removed. After `database back` nothing else proves that, and no survey may have run yet.
+    pub(in crate::postgres) async fn record_kept_timelines(&self) -> Result<(), DiskError> {
+        let (options, programs) = (&self.options, self.programs());
+        if options.archive.is_none() || options.data_dir.join("standby.signal").exists() {
+            return Ok(());
+        }
+        let Some(live) = Live::read(options, programs).await? else { return Ok(()) };
+        let mut findings = Findings::new();
+        for dir in owned::recorded(options, owned::BEFORE)? {
+            if pg_control::data_version(&dir)? != Some(programs.version)
+                || pg_control::read(&dir, programs).await?.system_identifier != live.system
+            {
+                continue;
+            }
+            let line = timeline_history::line(&dir, pg_wal::newest_timeline(&dir, 1)?)?;
+            let numbers = line.ancestors.iter().map(|it| it.timeline).chain([line.timeline]);
+            let own = Finding { conflict_from: None, kind: Kind::Own };
+            findings.extend(numbers.filter(|it| *it > live.timeline).map(|it| (it, own)));
+        }
+        self.record_findings(live.system, &findings).await
     }
 
     /// Marks all foreign WAL as acknowledged by an operator.

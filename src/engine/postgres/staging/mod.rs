@@ -419,6 +419,10 @@ impl Staging {
     /// # Errors
     /// When a file cannot be removed.
     pub async fn discard_kept(&self) -> Result<(), StageError> {
+        // The operator may need the space of the kept data in order to get the server running again.
+        if let Err(error) = self.live.record_kept_timelines().await {
+            tracing::warn!(%error, "cannot record the kept data's timelines; they may be reported as foreign");
+        }
         let all = |options: &Options, programs: &Programs| {
             let remove =
                 |dir: &std::path::PathBuf| layout::remove_beside(options, dir, programs.owner);

@@ -32,11 +32,13 @@ impl Site {
     }
 
     /// Begins the restore of a new service that has the same archive, as one of the same name in another
-    /// cluster has.
-    async fn restore_namesake(&self) -> NewService {
+    /// cluster has. `of` names the archive that the restore reads.
+    async fn restore_namesake(&self, of: &str) -> NewService {
         let program = format!("program = ['/usr/bin/env', 'REGENT_SERVICE={SERVICE}', ");
         let copy = self.new_service(|text| text.replace("program = [", &program)).await;
-        self.run("database restore copy --to end --yes --no-wait --reason staging");
+        self.run(&format!(
+            "database restore copy --of {of} --to end --yes --no-wait --reason staging"
+        ));
         copy
     }
 
@@ -49,6 +51,17 @@ impl Site {
         self.rig.cluster.json(&["database", "show", "copy"])["state"] == state
     }
 
+    /// Keeps the archive growing until the restore of the namesake waits for approval.
+    async fn archive_until_request(&self, at: usize) {
+        within(LONG, "the approval request", async || {
+            self.sql(at, "SELECT pg_sleep(2)").await;
+            archived(self, at).await;
+            assert!(self.namesake_is("open"), "{}", self.run("database show copy"));
+            self.run("approvals list").contains("copy")
+        })
+        .await;
+    }
+
     async fn wait_for_condition(&self, is_there: bool) {
         let holds = async || self.explained().contains("archive_foreign") == is_there;
         within(LONG, "a change of archive_foreign", holds).await;
@@ -58,14 +71,8 @@ impl Site {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_writer_needs_approval_and_its_timeline_is_reported_skipped_and_not_restored() {
     let (site, at) = Site::with_backup("second-writer").await;
-    let copy = site.restore_namesake().await;
-    within(LONG, "the approval request", async || {
-        site.sql(at, "SELECT pg_sleep(2)").await;
-        archived(&site, at).await;
-        assert!(site.namesake_is("open"), "{}", site.run("database show copy"));
-        site.run("approvals list").contains("copy")
-    })
-    .await;
+    let copy = site.restore_namesake("copy").await;
+    site.archive_until_request(at).await;
     assert!(
         said(&site.rig.cluster.verb(&["status", "copy", "-o", "json"])).contains("approval_waits")
     );
@@ -105,7 +112,7 @@ async fn a_second_writer_needs_approval_and_its_timeline_is_reported_skipped_and
 async fn a_service_that_was_just_lost_is_restored_under_its_name_without_approval() {
     let (site, _) = Site::with_backup("lost-writer").await;
     (0..3).for_each(|at| site.rig.kill_host(at));
-    let copy = site.restore_namesake().await;
+    let copy = site.restore_namesake("copy").await;
     within(LONG, "the restore", async || site.namesake_is("done")).await;
     assert_eq!(copy.sql("TABLE t").await, "of the service");
 }
@@ -157,4 +164,28 @@ async fn a_segment_with_other_content_ends_the_window_also_after_a_switchover() 
     well(&site.backup(at, &[]));
     archived(&site, at).await;
     site.wait_for_condition(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_second_writer_needs_approval_also_if_it_is_restored_from_another_archive() {
+    let (site, at) = Site::with_backup("writer-of-another").await;
+    let _copy = site.restore_namesake(SERVICE).await;
+    site.archive_until_request(at).await;
+    assert!(site.run("approvals show copy").contains("another server is still writing"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_that_is_undone_and_discarded_before_a_survey_is_not_reported_as_foreign() {
+    let (site, _) = Site::with_backup("undone-restore").await;
+    well(&site.database("restore", "--to end --yes --reason test"));
+    archived(&site, site.rig.redundant().await).await;
+
+    let hook = site.store().join("pgbackrest");
+    let working = fs::read_to_string(&hook).unwrap();
+    fs::write(&hook, working.replace("list) list ;;", "list) exit 1 ;;")).unwrap();
+    well(&site.database("back", "--yes --reason test"));
+    well(&site.database("discard", "--yes --reason test"));
+    fs::write(&hook, working).unwrap();
+    within(LONG, "a survey", async || !site.windows().is_empty()).await;
+    assert!(!site.explained().contains("archive_foreign"), "{}", site.explained());
 }
