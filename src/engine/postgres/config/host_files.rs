@@ -75,7 +75,7 @@ pub(super) fn list(dir: &Path) -> Result<Vec<PathBuf>, DiskError> {
     Ok(found)
 }
 
-fn is_small(path: &Path) -> bool {
+pub(super) fn is_small(path: &Path) -> bool {
     let is_file = |meta: &fs::Metadata| meta.is_file() && meta.len() <= MAX_BYTES;
     fs::symlink_metadata(path).is_ok_and(|meta| meta.is_symlink() || is_file(&meta))
 }

@@ -4,7 +4,7 @@
 //! must not start with either, because they would take effect for the application after a role change. The
 //! primary's files replace them, and [`host_files::put_back`] then adds those that this host has kept.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -21,9 +21,23 @@ use crate::postgres::options::Options;
 use crate::postgres::pgdata::durable::{self, Owner};
 
 const QUESTION: Duration = Duration::from_secs(10);
+/// The most directories below one subdirectory of the data directory that are searched for settings.
+const MAX_NESTED_DIRS: usize = 50;
 
-/// The files that [`host_files`] would list on the primary, by their paths in the data directory.
+/// Whether a directory below a subdirectory may hold included settings. `PG_15_202209061` is a tablespace.
+fn may_hold_settings(name: &str) -> bool {
+    !name.starts_with("PG_")
+}
+
+/// Deeper directories may hold anything, so only these files are replaced there.
+fn is_settings(name: &str) -> bool {
+    Path::new(name).extension().is_some_and(|it| it == "conf")
+}
+
+/// The files that [`host_files`] would list on the primary, and the settings in deeper directories, by their
+/// paths in the data directory.
 pub(crate) struct PrimaryFiles {
+    /// Each directory follows its parent.
     dirs: Vec<PathBuf>,
     files: BTreeMap<PathBuf, Vec<u8>>,
     /// Files and directories that the primary's server may not read, and therefore does not use.
@@ -35,6 +49,12 @@ struct Entry {
     name: String,
     is_dir: bool,
     bytes: u64,
+}
+
+impl Entry {
+    fn is_small_file(&self) -> bool {
+        !self.is_dir && self.bytes <= MAX_BYTES
+    }
 }
 
 /// An SQL expression for a path, which may contain any character.
@@ -66,18 +86,43 @@ impl PrimaryFiles {
     pub async fn read(options: &Options, primary: &Source) -> Result<Self, SqlError> {
         let link = Link::reach(options, primary, QUESTION, Instant::now() + QUESTION).await?;
         let mut found = Self { dirs: Vec::new(), files: BTreeMap::new(), unreadable: Vec::new() };
-        let is_small = |entry: &Entry| !entry.is_dir && entry.bytes <= MAX_BYTES;
         for entry in entries(&link, ".").await? {
             if entry.is_dir && host_files::is_own_dir(&entry.name) {
-                let inside = entries(&link, &entry.name).await;
-                let Some(inside) = found.if_readable(&entry.name, inside)? else { continue };
-                for file in inside.into_iter().filter(is_small).take(MAX_FILES) {
-                    found.add(&link, &format!("{}/{}", entry.name, file.name), file.bytes).await?;
-                }
-                found.dirs.push(entry.name.into());
-            } else if is_small(&entry) && host_files::is_own(&entry.name) {
+                found.add_tree(&link, entry.name).await?;
+            } else if entry.is_small_file() && host_files::is_own(&entry.name) {
                 found.add(&link, &entry.name, entry.bytes).await?;
             }
+        }
+        Ok(found)
+    }
+
+    /// Adds the files in a subdirectory of the data directory, and the settings below it.
+    async fn add_tree(&mut self, link: &Link, top: String) -> Result<(), SqlError> {
+        let mut queue = VecDeque::from([top]);
+        for count in 0..=MAX_NESTED_DIRS {
+            let Some(dir) = queue.pop_front() else { break };
+            let inside = entries(link, &dir).await;
+            let Some(inside) = self.if_readable(&dir, inside)? else { continue };
+            let is_wanted =
+                |it: &&Entry| it.is_small_file() && (count == 0 || is_settings(&it.name));
+            for file in inside.iter().filter(is_wanted).take(MAX_FILES) {
+                self.add(link, &format!("{dir}/{}", file.name), file.bytes).await?;
+            }
+            let nested = inside.iter().filter(|it| it.is_dir && may_hold_settings(&it.name));
+            queue.extend(nested.map(|it| format!("{dir}/{}", it.name)));
+            self.dirs.push(dir.into());
+        }
+        Ok(())
+    }
+
+    /// The settings that the clone in `dir` has in the primary's deeper directories.
+    fn nested_settings(&self, dir: &Path) -> Result<Vec<PathBuf>, DiskError> {
+        let mut found = Vec::new();
+        for nested in self.dirs.iter().filter(|it| it.components().count() > 1) {
+            let names = durable::names(&dir.join(nested))?.into_iter();
+            let paths = names.filter(|name| is_settings(name)).map(|name| nested.join(name));
+            found
+                .extend(paths.filter(|path| host_files::is_small(&dir.join(path))).take(MAX_FILES));
         }
         Ok(found)
     }
@@ -127,7 +172,7 @@ impl PrimaryFiles {
             let mut parts = path.ancestors().filter(|part| !part.as_os_str().is_empty());
             parts.any(|part| dir.join(part).is_symlink() || kept.join(part).is_symlink())
         };
-        for path in host_files::list(dir)? {
+        for path in [host_files::list(dir)?, self.nested_settings(dir)?].concat() {
             let is_unreadable = self.unreadable.iter().any(|it| path.starts_with(it));
             if !self.files.contains_key(&path) && !is_unreadable && !is_linked(&path) {
                 durable::remove(&dir.join(path))?;

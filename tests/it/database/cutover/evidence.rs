@@ -126,6 +126,12 @@ async fn a_new_host_gets_the_present_files_of_the_primary_from_any_source() {
         site.sql(at, "ALTER SYSTEM SET work_mem = '11MB'").await;
         put(at, "client.crt", "old");
         put(at, "retired.conf", "");
+        for name in ["conf.d", "conf.d/app"] {
+            fs::create_dir(instances[at].data_dir().join(name)).unwrap();
+            give(&instances[at].data_dir().join(name), &instances[at].dir);
+        }
+        put(at, "conf.d/app/changed.conf", "old");
+        put(at, "conf.d/app/retired.conf", "");
         put(at, "notify.sh", "true");
         let script = instances[at].data_dir().join("notify.sh");
         fs::set_permissions(script, Permissions::from_mode(0o700)).unwrap();
@@ -134,6 +140,8 @@ async fn a_new_host_gets_the_present_files_of_the_primary_from_any_source() {
     site.sql(primary, "ALTER SYSTEM SET work_mem = '22MB'").await;
     put(primary, "client.crt", "rotated");
     fs::remove_file(instances[primary].data_dir().join("retired.conf")).unwrap();
+    put(primary, "conf.d/app/changed.conf", "new");
+    fs::remove_file(instances[primary].data_dir().join("conf.d/app/retired.conf")).unwrap();
     put(primary, "unreadable.bak", "a copy");
     let unreadable = instances[primary].data_dir().join("unreadable.bak");
     fs::set_permissions(unreadable, Permissions::from_mode(0o000)).unwrap();
@@ -157,6 +165,8 @@ async fn a_new_host_gets_the_present_files_of_the_primary_from_any_source() {
         assert_eq!(site.sql(new, "SHOW work_mem").await, "22MB", "from {source}");
         assert_eq!(fs::read_to_string(dir.join("client.crt")).unwrap(), "rotated");
         assert!(!dir.join("retired.conf").exists());
+        assert_eq!(fs::read_to_string(dir.join("conf.d/app/changed.conf")).unwrap(), "new");
+        assert!(!dir.join("conf.d/app/retired.conf").exists());
         let mode = fs::metadata(dir.join("notify.sh")).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o700, "from {source}");
         // Without a backup in the list, the next clone copies the other standby.
