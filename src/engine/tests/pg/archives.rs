@@ -15,14 +15,15 @@ use crate::restores::restore_from_standby;
 use crate::rig::{LONG, Node, Rig, give};
 use crate::timelines::promote;
 
-/// A backup program that stores files in the directory `$0`. The file `backups` there has more lines of its list.
-const PROGRAM: &str = r#"cd "$REGENT_DATA_DIR"; stored="$0/${2##*/}"
+/// A backup program that stores files in the directory `$1`. The file `backups` there has more lines of its list.
+const PROGRAM: &str = r#"store=$1; shift; stored="$store/${2##*/}"
+cd "$REGENT_DATA_DIR"
 case $1 in
   archive) if [ -e "$stored" ]; then cmp "$2" "$stored"; else cp "$2" "$stored"; fi ;;
   fetch) cp "$stored" "$3" ;;
   list)
     system=$(od -An -tu8 -N8 global/pg_control)
-    cd "$0"
+    cd "$store"
     for name in *; do
       case $name in
         backups) cat backups ;;
@@ -41,7 +42,9 @@ async fn standby(rig: &Rig, name: &'static str, source: &Node) -> Node {
     let store = store(rig);
     fs::create_dir_all(&store).unwrap();
     give(&store);
-    let program = ["/bin/sh", "-c", PROGRAM, store.to_str().unwrap()].map(str::to_owned).to_vec();
+    let script = rig.base.join(format!("{name}.sh"));
+    fs::write(&script, PROGRAM).unwrap();
+    let program = ["/bin/sh".into(), script, store].map(|it| it.display().to_string()).to_vec();
     let archive = Archive { program, service: "orders".to_owned() };
     let mut node = rig.node_with(name, |options| options.archive = Some(archive));
     node.pg.clone_from(&source.source(), false, &|_| ()).await.unwrap();

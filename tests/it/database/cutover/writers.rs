@@ -6,9 +6,7 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::Duration;
 
-use regent_core::calendar::utc;
 use regent_core::spec::Mode;
-use regent_core::time::WallMs;
 use regent_lab::databases::SERVICE;
 
 use super::new_service::NewService;
@@ -148,7 +146,7 @@ async fn a_segment_with_other_content_ends_the_window_also_after_a_switchover() 
     within(LONG, "a second window", async || site.windows().len() == 2).await;
     assert!(site.explained().contains("cannot be restored"), "{}", site.explained());
     refused(&site.database("restore", &format!("--to {lost}")), &format!("segment {name}"));
-    let end = utc(WallMs(site.windows()[0].1));
+    let end = site.windows()[0]["to"].as_str().unwrap().to_owned();
     well(&site.database("restore", &format!("--to {end} --rehearse")));
 
     // In a copied repository, the times of the files do not tell which segments a restore needs.
