@@ -196,6 +196,7 @@ impl Report {
     fn backed_up(&self) -> Condition {
         let kinds = [
             ConditionKind::ArchiveFails,
+            ConditionKind::ArchiveForeign,
             ConditionKind::ArchiveGap,
             ConditionKind::ArchiveUnreadable,
             ConditionKind::BackupDamaged,

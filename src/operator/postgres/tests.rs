@@ -361,6 +361,15 @@ fn ready_needs_both_a_test_commit_and_the_route() {
 }
 
 #[test]
+fn a_service_is_not_backed_up_while_another_server_writes_into_its_archive() {
+    let World { spec, mut instances, .. } = World::new(json!({ "backup": {} }));
+    instances[0].conditions = condition("archive_foreign", "another server has written timeline 4");
+    let all = Report { instances, ..Report::default() }.status(&spec).conditions;
+    let backed_up = all.iter().find(|it| it.kind == "BackedUp").expect("the condition");
+    assert_eq!((&*backed_up.status, &*backed_up.reason), ("False", "ArchiveFails"));
+}
+
+#[test]
 fn a_quarantined_primary_is_not_ready_although_the_nodes_hear_nothing() {
     let World { spec, mut nodes, mut instances, .. } = World::new(json!({}));
     (nodes.health.writes, instances[0].state) = ("unknown".to_owned(), "quarantined".to_owned());
