@@ -133,9 +133,47 @@ impl Postgres {
         if findings.is_empty() {
             return Ok(());
         }
-        let sql = record(&self.archive()?.service, system, findings);
+        self.change_record(&record(&self.archive()?.service, system, findings)).await
+    }
+
+    async fn change_record(&self, sql: &str) -> Result<(), DiskError> {
         let link = Link::open(&self.options, AGENT, For::Facts, Instant::now() + QUESTION).await;
-        link.map_err(unasked)?.execute("record foreign timelines", &sql).await.map_err(unasked)
+        link.map_err(unasked)?.execute("record the archive's timelines", sql).await.map_err(unasked)
+    }
+
+    /// Records a conflict that blocks the archiver at `due`, because the next primary may no longer have that
+    /// segment to compare. Removes the record once an operator has made room for the service's own segment.
+    pub(super) async fn update_own_conflict(
+        &self,
+        live: &Live,
+        (due, catalog): (u64, &Catalog),
+        findings: &mut Findings,
+    ) -> Result<(), DiskError> {
+        let Live { system, timeline, .. } = *live;
+        if let Some(first) = findings.get(&timeline).and_then(|it| it.conflict_from) {
+            // A backup program with a full queue can drop a segment, so a success proves nothing.
+            let name = live.line().file_of(first, live.segment_bytes);
+            let is_repaired = first < due
+                && timeline_of(&name) == Some(timeline)
+                && live.files.contains(&name)
+                && !catalog.reused_timelines(system, &live.line()).contains_key(&timeline)
+                && self.is_archived_differently(&name).await.is_ok_and(|differs| !differs);
+            if !is_repaired {
+                return Ok(());
+            }
+            let service = escape_literal(&self.archive()?.service);
+            let sql = format!(
+                "BEGIN; SET LOCAL synchronous_commit = local; DELETE FROM regent.archive_timeline
+                 WHERE service = {service} AND system = {system} AND timeline = {timeline}; COMMIT"
+            );
+            self.change_record(&sql).await?;
+            findings.remove(&timeline);
+        }
+        if self.is_blocked_at(live, due, catalog).await {
+            foreign::add_conflict(findings, timeline, due);
+            self.record_findings(system, &[(timeline, findings[&timeline])].into()).await?;
+        }
+        Ok(())
     }
 
     /// The known findings, and the conflict that blocks the archiver now.

@@ -238,9 +238,7 @@ impl Postgres {
         if listed.contains(&live.system) && known.insert(live.system) {
             self.record_systems(&archive.service, &known).await.map_err(unasked)?;
         }
-        if self.is_blocked_at(&live, due, &catalog).await {
-            foreign::add_conflict(&mut findings, live.timeline, due);
-        }
+        self.update_own_conflict(&live, (due, &catalog), &mut findings).await?;
         self.copy_findings(live.system, &findings);
         let is_whole = catalog.unreadable.is_empty();
         // The first backup of a new service is the operator's to schedule.

@@ -55,10 +55,10 @@ async fn standby(rig: &Rig, name: &'static str, source: &Node) -> Node {
 
 /// Ends the primary's segment, and waits until the archiver has stored it or has failed.
 async fn archives_segment(rig: &Rig, node: &Node) -> Result<String, String> {
-    let admin = node.admin(rig).await;
+    let agent = node.agent(rig).await;
     let text =
-        async |sql: &str| admin.query_one(sql, &[]).await.unwrap().get::<_, Option<String>>(0);
-    admin.batch_execute("CREATE TEMP TABLE w ()").await.unwrap();
+        async |sql: &str| agent.query_one(sql, &[]).await.unwrap().get::<_, Option<String>>(0);
+    agent.batch_execute("SELECT txid_current()").await.unwrap();
     let name = text("SELECT pg_walfile_name(pg_switch_wal())").await.unwrap();
     let began = Instant::now();
     while text("SELECT last_archived_wal FROM pg_stat_archiver").await.as_ref() != Some(&name) {
@@ -113,8 +113,7 @@ async fn a_lower_timeline_that_appears_later_is_reported_until_it_is_acknowledge
     primary.pg.claim_archive().await.unwrap();
     assert_eq!(primary.pg.survey_archive().await.unwrap().foreign, None);
     let kinds = "SELECT string_agg(kind, ' ' ORDER BY timeline) FROM regent.archive_timeline";
-    let row = primary.agent(&rig).await.query_one(kinds, &[]).await.unwrap();
-    assert_eq!(row.get::<_, &str>(0), "own acknowledged own");
+    assert_eq!(primary.value(&rig, kinds).await, "own acknowledged own");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -153,4 +152,31 @@ async fn a_restore_refuses_conflicting_wal_with_a_chosen_history_and_without_a_s
     let state = format!("pg_wal/archive_status/{name}.ready");
     fs::remove_file(primary.options.data_dir.join(state)).unwrap();
     is_refused("").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_blocked_archiver_is_recorded_in_the_data_until_the_archive_has_the_right_segment() {
+    let rig = Rig::new();
+    let old = rig.primary("a").await;
+    let primary = standby(&rig, "b", &old).await;
+    promote(&primary, 2, 2).await;
+    archives_segment(&rig, &primary).await.unwrap();
+    assert_eq!(primary.pg.survey_archive().await.unwrap().foreign, None);
+    let name = take_next_name(&rig, &primary).await;
+    archives_segment(&rig, &primary).await.unwrap_err();
+    let conflicts = "SELECT count(conflict_from)::text FROM regent.archive_timeline";
+    for _ in 0..2 {
+        assert!(primary.pg.survey_archive().await.unwrap().foreign.is_some());
+        assert_eq!(primary.value(&rig, conflicts).await, "1");
+    }
+
+    // The operator removes the other server's file. A reload wakes the archiver.
+    fs::remove_file(store(&rig).join(&name)).unwrap();
+    let began = Instant::now();
+    while let Some(detail) = primary.pg.survey_archive().await.unwrap().foreign {
+        assert!(began.elapsed() < LONG, "{detail}");
+        primary.value(&rig, "SELECT pg_reload_conf()::text").await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    assert_eq!(primary.value(&rig, conflicts).await, "0");
 }
