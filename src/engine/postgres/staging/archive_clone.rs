@@ -27,7 +27,7 @@ use crate::postgres::basebackup::paths::bytes_below;
 use crate::postgres::basebackup::{self, Begun, layout, origin, watch, writeback};
 use crate::postgres::config::host_files;
 use crate::postgres::config::primary_files::PrimaryFiles;
-use crate::postgres::connection::link::Link;
+use crate::postgres::connection::link::{Link, get};
 use crate::postgres::instance::{Postgres, Setbacks};
 use crate::postgres::options::{Archive, Options};
 use crate::postgres::pgdata::{durable, lock_files, pg_rewind};
@@ -131,7 +131,13 @@ impl Postgres {
         let link =
             Link::reach(options, &order.primary, QUESTION, Instant::now() + QUESTION).await?;
         let size = Mark::read(&link).await?.segment_bytes;
+        let refused_segment = refused_segment(&link).await?;
         drop(link);
+        if let Some(name) = refused_segment.filter(|name| catalog.has(system_identifier, name)) {
+            return Ok(Err(format!(
+                "the archive may have another server's WAL in place of {name}"
+            )));
+        }
         let Some(oldest) = segment_of(&format!("00000000{oldest_segment}"), size) else {
             return Ok(Err("the primary's oldest WAL segment is unknown".to_owned()));
         };
@@ -157,6 +163,13 @@ impl Postgres {
             .await?;
         Ok(Ok(begun))
     }
+}
+
+/// The file that the primary's archiver is failing to store.
+async fn refused_segment(primary: &Link) -> Result<Option<String>, SqlError> {
+    let sql = "SELECT CASE WHEN last_failed_time > coalesce(last_archived_time, '-infinity')
+        THEN last_failed_wal END AS failed FROM pg_stat_archiver";
+    get(&primary.row("look at the archiver", sql, Instant::now() + QUESTION).await?, "failed")
 }
 
 impl Attempt<'_> {

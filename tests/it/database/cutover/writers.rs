@@ -9,6 +9,7 @@ use std::time::Duration;
 use regent_core::spec::Mode;
 use regent_lab::databases::SERVICE;
 
+use super::clones::reinit;
 use super::new_service::NewService;
 use super::restores::{archived, drill, in_archive};
 use super::site::{Site, give, refused, said, well};
@@ -141,6 +142,9 @@ async fn a_segment_with_other_content_ends_the_window_also_after_a_switchover() 
     site.wait_for_condition(true).await;
     assert!(site.explained().contains("regent switchover"), "{}", site.explained());
     refused(&site.database("restore", &format!("--to {lost}")), &format!("segment {name}"));
+
+    let log = reinit(&site, (at + 2) % 3).await;
+    assert!(log.contains(&format!("another server's WAL in place of {name}")), "{log}");
 
     site.switch_over(at).await;
     within(LONG, "a second window", async || site.windows().len() == 2).await;
