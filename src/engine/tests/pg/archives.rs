@@ -55,10 +55,11 @@ async fn standby(rig: &Rig, name: &'static str, source: &Node) -> Node {
 
 /// Ends the primary's segment, and waits until the archiver has stored it or has failed.
 async fn archives_segment(rig: &Rig, node: &Node) -> Result<String, String> {
-    let agent = node.agent(rig).await;
+    node.pg.open_clients(&[], &node.handle(), LONG).await.unwrap();
+    let admin = node.admin(rig).await;
     let text =
-        async |sql: &str| agent.query_one(sql, &[]).await.unwrap().get::<_, Option<String>>(0);
-    agent.batch_execute("SELECT txid_current()").await.unwrap();
+        async |sql: &str| admin.query_one(sql, &[]).await.unwrap().get::<_, Option<String>>(0);
+    admin.batch_execute("SELECT txid_current()").await.unwrap();
     let name = text("SELECT pg_walfile_name(pg_switch_wal())").await.unwrap();
     let began = Instant::now();
     while text("SELECT last_archived_wal FROM pg_stat_archiver").await.as_ref() != Some(&name) {
@@ -175,7 +176,7 @@ async fn a_blocked_archiver_is_recorded_in_the_data_until_the_archive_has_the_ri
     let began = Instant::now();
     while let Some(detail) = primary.pg.survey_archive().await.unwrap().foreign {
         assert!(began.elapsed() < LONG, "{detail}");
-        primary.value(&rig, "SELECT pg_reload_conf()::text").await;
+        primary.admin(&rig).await.batch_execute("SELECT pg_reload_conf()").await.unwrap();
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert_eq!(primary.value(&rig, conflicts).await, "0");
