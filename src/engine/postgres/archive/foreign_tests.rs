@@ -145,3 +145,23 @@ fn a_lower_timeline_is_foreign_only_if_it_appears_after_a_higher_one_of_the_serv
     let kept = catalog(&both).new_findings(&six, &surveyed(&[(&own, &six)]), &[4].into());
     assert_eq!(foreign(&kept), [0; 0], "the kept data was archived late");
 }
+
+#[test]
+fn the_last_commits_of_a_replaced_primary_are_not_taken_for_a_second_service() {
+    let list = |fork: &str, last_commit_s: u64| {
+        let service = FAILOVER.replace("stop 350", fork).replace("490 590", "490 590 2000 2100");
+        format!("{service}\nwal 7 000000010000000000000005 380 310 340 {last_commit_s}")
+    };
+    for to_s in [None, Some(2_050)] {
+        let found = route(&list("stop 3@345 350", 370), to_s, None);
+        assert!(found.as_ref().is_ok_and(|it| it.starts_with("one on 3")), "{found:?}");
+        for (list, what) in [
+            (list("stop 350", 370), "a restored copy"),
+            (list("stop 2@305 stop 350", 370), "a copy of an earlier promotion"),
+            (list("stop 3@345 350", 1_000), "a promoted copy beside a service that went on"),
+        ] {
+            let question = route(&list, to_s, None).expect_err(what);
+            assert!(question.starts_with("two histories went on"), "{what}: {question}");
+        }
+    }
+}

@@ -11,6 +11,7 @@ use regent_core::cutover::History;
 use regent_core::time::WallMs;
 
 use super::backup::Backup;
+use crate::postgres::times;
 use crate::postgres::wal::timeline_history::Line;
 
 /// The end of a backup is rounded to seconds, and follows the last commit in it.
@@ -18,6 +19,10 @@ pub(super) const BACKUP_SLACK_MS: u64 = 60_000;
 
 /// The staged copy of a restore commits no more often than this between the stop of the service and its own.
 const HANDOVER_COMMITS: usize = 3;
+
+/// A primary that is cut off can write commits until its lease ends, although a standby has been promoted.
+/// A server that commits for longer than this after a promotion was not replaced by it.
+const REPLACED_WITHIN_MS: u64 = 600_000;
 
 /// A timeline with its ancestors.
 #[derive(Clone, Debug)]
@@ -48,6 +53,8 @@ pub(super) enum Mark {
     Commit(Time),
     /// The server stopped, or ended its recovery.
     Stop,
+    /// Follows a [`Mark::Stop`]: a standby was promoted to this timeline. The end of a restore is no promotion.
+    Promotion(u32, Time),
     /// Records cannot be read here.
     Hole,
 }
@@ -154,7 +161,7 @@ impl Branch {
                 let marks = reader.marks(self, self.numbers[at]).await?;
                 first = marks.into_iter().find_map(|mark| match mark {
                     Mark::Commit(time) => Some((at, time)),
-                    Mark::Stop | Mark::Hole => None,
+                    Mark::Stop | Mark::Promotion(..) | Mark::Hole => None,
                 });
                 if first.is_some() {
                     break;
@@ -182,6 +189,7 @@ impl Branch {
                         break 'read;
                     }
                     Mark::Stop => seen.has_stop = true,
+                    Mark::Promotion(..) => {}
                     Mark::Hole => seen.has_hole = true,
                 }
             }
@@ -239,7 +247,43 @@ impl Branch {
             true => then.is_brief && rival.system != self.system,
             false => then.hands_over,
         };
-        then.ran() && then.before != theirs.before && !is_staged
+        then.ran()
+            && then.before != theirs.before
+            && !is_staged
+            && !self.has_replaced((rival, theirs), reader).await
+    }
+
+    /// Whether this branch left the history of `rival` by a failover, and `rival` stopped soon afterwards.
+    async fn has_replaced(
+        &self,
+        (rival, theirs): (&Self, &Activity),
+        reader: &mut dyn Reader,
+    ) -> bool {
+        if rival.system != self.system || rival.rank() > self.rank() {
+            return false;
+        }
+        let is_shared = |timeline: u32| {
+            timeline == rival.line.timeline
+                || rival.line.ancestors.iter().any(|it| it.timeline == timeline)
+        };
+        let children = self.line.ancestors.iter().skip(1).map(|it| it.timeline);
+        let mut forks = children.chain([self.line.timeline]).zip(&self.line.ancestors);
+        let Some((child, parent)) = forks.find(|(child, _)| !is_shared(*child)) else {
+            return false;
+        };
+        let marks = reader.marks(self, parent.end.0 / self.segment_bytes).await.unwrap_or_default();
+        let promoted = marks.iter().find_map(|mark| match mark {
+            Mark::Promotion(timeline, time) if *timeline == child => times::from_rfc_3339(&time.0),
+            _ => None,
+        });
+        let Some(promoted) = promoted else { return false };
+        let limit = Time::from(WallMs(promoted.0 + REPLACED_WITHIN_MS));
+        // Only the rival's very last commit shows that it has stopped.
+        let last = match theirs.after {
+            None => theirs.before.clone(),
+            Some(_) => rival.activity(None, reader).await.ok().and_then(|it| it.before),
+        };
+        last.is_some_and(|last| last <= limit)
     }
 
     /// Whether a server may have started or stopped in the segment at this place of `numbers`. A restore may

@@ -79,15 +79,24 @@ impl Postgres {
     }
 }
 
+/// The first time in the description of a record.
+fn time_in(what: &str) -> Option<Time> {
+    let mut words = what.split_once(" UTC")?.0.rsplit(' ');
+    let (time, day) = (words.next()?, words.next()?);
+    Some(Time(format!("{day}T{time}Z")))
+}
+
+/// PostgreSQL writes this record only if it was asked to promote. Other recoveries end with a checkpoint.
+fn promotion(line: &str) -> Option<Mark> {
+    let what = line.split_once("desc: ")?.1.strip_prefix("END_OF_RECOVERY tli ")?;
+    Some(Mark::Promotion(what.split_once(';')?.0.parse().ok()?, time_in(what)?))
+}
+
 /// The mark in a line of `pg_waldump`.
 fn mark(line: &str) -> Option<Mark> {
     let (head, what) = line.split_once("desc: ")?;
     match (head.split_whitespace().nth(1)?, what.split([' ', '_']).next()?) {
-        ("Transaction", "COMMIT" | "ABORT") => {
-            let mut words = what.split_once(" UTC")?.0.rsplit(' ');
-            let (time, day) = (words.next()?, words.next()?);
-            Some(Mark::Commit(Time(format!("{day}T{time}Z"))))
-        }
+        ("Transaction", "COMMIT" | "ABORT") => time_in(what).map(Mark::Commit),
         ("XLOG", _)
             if what.starts_with("CHECKPOINT_SHUTDOWN") || what.starts_with("END_OF_RECOVERY") =>
         {
@@ -174,7 +183,7 @@ impl Survey<'_> {
             None => (self.fetch(branch, name).await?, self.dir.join(name)),
         };
         let (mut marks, args) = (Vec::new(), [path.as_os_str()]);
-        let take = |line: &str| marks.extend(mark(line));
+        let take = |line: &str| marks.extend(mark(line).into_iter().chain(promotion(line)));
         let ended = programs.run_lines("pg_waldump", &args, &[], SHORT, take).await?;
         // The instance's own WAL ends in the middle of a file.
         if is_archived {
@@ -221,6 +230,12 @@ mod tests {
         );
         assert_eq!(of("Transaction", "COMMIT_PREPARED 7: 2027-03-06 09:41:00.000017 UTC"), commit);
         assert_eq!(of("XLOG", "CHECKPOINT_SHUTDOWN redo 0/1; tli 1"), Some(Mark::Stop));
+        let line = "rmgr: XLOG desc: END_OF_RECOVERY tli 12; prev tli 1; time 2027-03-06 09:41:00.000017 UTC";
+        let time = Time("2027-03-06T09:41:00.000017Z".to_owned());
+        assert_eq!(
+            (mark(line), promotion(line)),
+            (Some(Mark::Stop), Some(Mark::Promotion(12, time)))
+        );
         assert_eq!(of("XLOG", "CHECKPOINT_ONLINE redo 0/1; tli 1"), None);
         assert_eq!(of("Transaction", "PREPARE gid COMMIT: 2027-03-06 09:41:00.000017 UTC"), None);
     }

@@ -26,7 +26,7 @@ wal 7 000000040000000000000005 700 670 690";
 /// At second 800 the service returned to the data that the restore had kept.
 const BACK: &str = "wal 7 000000030000000000000007 900 stop 800 850";
 
-/// The WAL that the lines of a list describe.
+/// The WAL that the lines of a list describe. `3@345` is a promotion to timeline 3 at second 345.
 pub(super) struct Listed<'l>(pub &'l str);
 
 #[async_trait]
@@ -37,7 +37,11 @@ impl Reader for Listed<'_> {
         let mark = |word: &str| match word.parse::<u64>() {
             Ok(second) => Ok(Mark::Commit(WallMs(second * 1_000).into())),
             Err(_) if word == "stop" => Ok(Mark::Stop),
-            Err(_) => Err(word.to_owned()),
+            Err(_) => {
+                let (timeline, second) = word.split_once('@').ok_or(word)?;
+                let time = WallMs(second.parse::<u64>().expect("a second") * 1_000);
+                Ok(Mark::Promotion(timeline.parse().expect("a timeline"), time.into()))
+            }
         };
         line.split(' ').skip(1).map(mark).collect()
     }

@@ -174,7 +174,7 @@ async fn last_commit(
             };
             let commits = marks.iter().filter_map(|mark| match mark {
                 Mark::Commit(time) => times::from_rfc_3339(&time.0),
-                Mark::Stop | Mark::Hole => None,
+                Mark::Stop | Mark::Promotion(..) | Mark::Hole => None,
             });
             known.insert(key.clone(), commits.max());
         }
