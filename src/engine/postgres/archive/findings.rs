@@ -141,7 +141,7 @@ impl Postgres {
         link.map_err(unasked)?.execute("record the archive's timelines", sql).await.map_err(unasked)
     }
 
-    /// Records a conflict that blocks the archiver at `due`, because the next primary may no longer have that
+    /// Records a conflict on the present timeline, because the next primary may no longer have the
     /// segment to compare. Removes the record once an operator has made room for the service's own segment.
     pub(super) async fn update_own_conflict(
         &self,
@@ -158,32 +158,58 @@ impl Postgres {
                 && live.files.contains(&name)
                 && !catalog.reused_timelines(system, &live.line()).contains_key(&timeline)
                 && self.is_archived_differently(&name).await.is_ok_and(|differs| !differs);
-            if !is_repaired {
+            if is_repaired {
+                let service = escape_literal(&self.archive()?.service);
+                let sql = format!(
+                    "BEGIN; SET LOCAL synchronous_commit = local; DELETE FROM regent.archive_timeline
+                     WHERE service = {service} AND system = {system} AND timeline = {timeline}; COMMIT"
+                );
+                self.change_record(&sql).await?;
+                findings.remove(&timeline);
+            } else if first <= due {
                 return Ok(());
             }
-            let service = escape_literal(&self.archive()?.service);
-            let sql = format!(
-                "BEGIN; SET LOCAL synchronous_commit = local; DELETE FROM regent.archive_timeline
-                 WHERE service = {service} AND system = {system} AND timeline = {timeline}; COMMIT"
-            );
-            self.change_record(&sql).await?;
-            findings.remove(&timeline);
         }
-        if self.is_blocked_at(live, due, catalog).await {
-            foreign::add_conflict(findings, timeline, due);
+        if let Some(first) = self.own_conflict(live, due, catalog).await
+            && foreign::add_conflict(findings, timeline, first)
+        {
             self.record_findings(system, &[(timeline, findings[&timeline])].into()).await?;
         }
         Ok(())
     }
 
-    /// The known findings, and the conflict that blocks the archiver now.
+    /// The segment of the present timeline that blocks the archiver now, or that the archive has although the
+    /// primary has not finished it.
+    async fn own_conflict(&self, live: &Live, due: u64, catalog: &Catalog) -> Option<u64> {
+        if self.is_blocked_at(live, due, catalog).await {
+            return Some(due);
+        }
+        // The list is older than this position, so it has none of the primary's own files from there on.
+        let sql = "SELECT CASE WHEN NOT pg_is_in_recovery()
+            THEN pg_walfile_name(pg_current_wal_insert_lsn()) END AS name";
+        let by = Instant::now() + QUESTION;
+        let row =
+            self.monitor(by).await.ok()?.row("read the present segment", sql, by).await.ok()?;
+        let unfinished = get::<Option<String>>(&row, "name").ok()??;
+        if timeline_of(&unfinished) != Some(live.timeline) {
+            return None;
+        }
+        let later = catalog.segments.range((live.system, unfinished)..).map(|(key, _)| key);
+        later
+            .take_while(|(system, name)| {
+                *system == live.system && timeline_of(name) == Some(live.timeline)
+            })
+            .find_map(|(_, name)| segment_of(name, live.segment_bytes))
+    }
+
+    /// The known findings, and a conflict on the present timeline that no survey has recorded yet.
     async fn present_findings(&self, system: u64) -> Findings {
         let mut findings = self.known_findings(system).await;
         if let Ok(Some((live, due, catalog))) = self.look().await
             && live.system == system
-            && self.is_blocked_at(&live, due, &catalog).await
+            && let Some(first) = self.own_conflict(&live, due, &catalog).await
         {
-            foreign::add_conflict(&mut findings, live.timeline, due);
+            foreign::add_conflict(&mut findings, live.timeline, first);
         }
         findings
     }

@@ -80,11 +80,14 @@ pub(super) fn acknowledge(findings: &mut Findings) {
     }
 }
 
-/// Adds that the archive has other content from this segment on, unless the timeline has a conflict already.
-pub(super) fn add_conflict(findings: &mut Findings, timeline: u32, first: u64) {
-    if findings.get(&timeline).is_none_or(|it| it.conflict_from.is_none()) {
+/// Adds that the archive has other content from the segment `first` on. Returns whether that is new.
+pub(super) fn add_conflict(findings: &mut Findings, timeline: u32, first: u64) -> bool {
+    let known = findings.get(&timeline).and_then(|it| it.conflict_from);
+    let is_new = known.is_none_or(|known| first < known);
+    if is_new {
         findings.insert(timeline, Finding { conflict_from: Some(first), kind: Kind::Foreign });
     }
+    is_new
 }
 
 /// Whether the segment of this name is among the conflicts.

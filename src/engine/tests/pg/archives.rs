@@ -130,8 +130,6 @@ async fn a_restore_refuses_conflicting_wal_with_a_chosen_history_and_without_a_s
     fs::write(store(&rig).join("backups"), primary.value(&rig, backup).await + "\n").unwrap();
     archives_segment(&rig, &primary).await.unwrap();
     let name = take_next_name(&rig, &primary).await;
-    archives_segment(&rig, &primary).await.unwrap_err();
-    assert!(primary.pg.survey_archive().await.unwrap().foreign.is_some());
 
     let live = Arc::new(Postgres::new(primary.options.clone()).unwrap());
     let staging = Staging::new(live, Arc::new(primary.handle()), "a".parse().unwrap());
@@ -145,7 +143,10 @@ async fn a_restore_refuses_conflicting_wal_with_a_chosen_history_and_without_a_s
             "{plan:?}"
         );
     };
+    // The primary has not finished that segment yet.
     is_refused("").await;
+    assert!(primary.pg.survey_archive().await.unwrap().foreign.is_some());
+    archives_segment(&rig, &primary).await.unwrap_err();
     is_refused("2").await;
     primary.crash();
     is_refused("").await;
