@@ -111,11 +111,14 @@ impl Postgres {
     /// The recorded findings, or this host's copy of them if the server does not answer. A server that is
     /// down must not prevent a restore, so a host without a copy knows of none.
     pub(super) async fn known_findings(&self, system: u64) -> Findings {
-        let copied = || {
-            let text = durable::read(&self.options.state_dir.join(COPY)).ok()??;
-            parse_copy(&title(&self.archive().ok()?.service, system), &text)
-        };
-        self.recorded_findings(system).await.ok().or_else(copied).unwrap_or_default()
+        let recorded = self.recorded_findings(system).await.ok();
+        recorded.or_else(|| self.copied_findings(system)).unwrap_or_default()
+    }
+
+    /// This host's copy of the findings; `None`: it has not surveyed the archive as a primary of that system.
+    pub(super) fn copied_findings(&self, system: u64) -> Option<Findings> {
+        let text = durable::read(&self.options.state_dir.join(COPY)).ok()??;
+        parse_copy(&title(&self.archive().ok()?.service, system), &text)
     }
 
     /// Replaces this host's copy of the findings.

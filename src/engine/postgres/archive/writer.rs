@@ -126,7 +126,11 @@ impl Postgres {
             Some(_) => {
                 !self.archived_systems().await.unwrap_or_default().is_disjoint(&catalog.systems())
             }
-            None => order.had_primary == Some(true),
+            // The lost data may have been another database, which has never written into this archive.
+            None => {
+                order.had_primary == Some(true)
+                    && catalog.systems().into_iter().any(|it| self.copied_findings(it).is_some())
+            }
         };
         Ok((!is_in_place).then_some(catalog))
     }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use regent_core::cutover::{CutoverOrder, Goal};
+use regent_core::cutover::{CutoverOrder, Depth, Goal};
 use regent_core::time::WallMs;
 use regent_engine::postgres::staging::Staging;
 use regent_engine::postgres::{Archive, Postgres};
@@ -17,13 +17,13 @@ use crate::timelines::promote;
 
 /// A backup program that stores files in the directory `$1`. The file `backups` there has more lines of its list.
 const PROGRAM: &str = r#"store=$1; shift; stored="$store/${2##*/}"
-cd "$REGENT_DATA_DIR"
 case $1 in
   archive) if [ -e "$stored" ]; then cmp "$2" "$stored"; else cp "$2" "$stored"; fi ;;
   fetch) cp "$stored" "$3" ;;
   list)
-    system=$(od -An -tu8 -N8 global/pg_control)
     cd "$store"
+    [ -e system ] || od -An -tu8 -N8 "$REGENT_DATA_DIR/global/pg_control" >system
+    system=$(cat system)
     for name in *; do
       case $name in
         backups) cat backups ;;
@@ -70,6 +70,21 @@ async fn archives_segment(rig: &Rig, node: &Node) -> Result<String, String> {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     Ok(name)
+}
+
+/// Lists a backup at the primary's present position, and archives its segment.
+async fn list_backup(rig: &Rig, primary: &Node) {
+    archives_segment(rig, primary).await.unwrap();
+    let backup = "SELECT concat_ws(' ', 'backup one', system_identifier,
+            current_setting('server_version_num')::int / 10000, '1 1 0', pg_walfile_name(lsn), lsn, lsn)
+        FROM pg_control_system(), pg_current_wal_insert_lsn() lsn";
+    fs::write(store(rig).join("backups"), primary.value(rig, backup).await + "\n").unwrap();
+    archives_segment(rig, primary).await.unwrap();
+}
+
+fn restore_to_end() -> CutoverOrder {
+    let goal = Goal::Restore { of: "orders".parse().unwrap(), to: None, delayed: None };
+    CutoverOrder { goal, ..restore_from_standby(WallMs(0)) }
 }
 
 /// Stores other content under the name of the primary's present segment, and returns that name.
@@ -123,20 +138,13 @@ async fn a_restore_refuses_conflicting_wal_with_a_chosen_history_and_without_a_s
     let old = rig.primary("a").await;
     let mut primary = standby(&rig, "b", &old).await;
     promote(&primary, 2, 2).await;
-    archives_segment(&rig, &primary).await.unwrap();
-    let backup = "SELECT concat_ws(' ', 'backup one', system_identifier,
-            current_setting('server_version_num')::int / 10000, '1 1 0', pg_walfile_name(lsn), lsn, lsn)
-        FROM pg_control_system(), pg_current_wal_insert_lsn() lsn";
-    fs::write(store(&rig).join("backups"), primary.value(&rig, backup).await + "\n").unwrap();
-    archives_segment(&rig, &primary).await.unwrap();
+    list_backup(&rig, &primary).await;
     let name = take_next_name(&rig, &primary).await;
 
     let live = Arc::new(Postgres::new(primary.options.clone()).unwrap());
     let staging = Staging::new(live, Arc::new(primary.handle()), "a".parse().unwrap());
     let is_refused = async |history: &str| {
-        let goal = Goal::Restore { of: "orders".parse().unwrap(), to: None, delayed: None };
-        let order =
-            CutoverOrder { goal, history: history.parse().ok(), ..restore_from_standby(WallMs(0)) };
+        let order = CutoverOrder { history: history.parse().ok(), ..restore_to_end() };
         let plan = staging.check(&order, None).await.map_err(|why| why.to_string());
         assert!(
             plan.as_ref().is_err_and(|why| why.contains(&format!("segment {name}"))),
@@ -181,4 +189,25 @@ async fn a_blocked_archiver_is_recorded_in_the_data_until_the_archive_has_the_ri
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert_eq!(primary.value(&rig, conflicts).await, "0");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_without_data_checks_for_another_writer_unless_it_has_written_the_archive() {
+    let rig = Rig::new();
+    let old = rig.primary("a").await;
+    let (mut writer, mut other) = (standby(&rig, "b", &old).await, standby(&rig, "c", &old).await);
+    promote(&writer, 2, 2).await;
+    list_backup(&rig, &writer).await;
+    writer.pg.survey_archive().await.unwrap();
+    let order = CutoverOrder { had_primary: Some(true), depth: Depth::Whole, ..restore_to_end() };
+    for (node, is_checked) in [(&mut writer, false), (&mut other, true)] {
+        let handle = Arc::new(node.handle());
+        node.stop();
+        fs::remove_dir_all(&node.options.data_dir).unwrap();
+        let live = Arc::new(Postgres::new(node.options.clone()).unwrap());
+        let plan =
+            Staging::new(live, handle, "a".parse().unwrap()).check(&order, None).await.unwrap();
+        let has_note = plan.iter().any(|line| line.contains("the restore waits for approval"));
+        assert_eq!(has_note, is_checked, "{plan:?}");
+    }
 }
