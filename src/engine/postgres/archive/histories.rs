@@ -53,7 +53,7 @@ pub(super) enum Mark {
     Commit(Time),
     /// The server stopped, or ended its recovery.
     Stop,
-    /// Follows a [`Mark::Stop`]: a standby was promoted to this timeline. The end of a restore is no promotion.
+    /// Follows a [`Mark::Stop`]: a standby was promoted to this timeline. A restore writes no such mark.
     Promotion(u32, Time),
     /// Records cannot be read here.
     Hole,

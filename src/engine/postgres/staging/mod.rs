@@ -421,7 +421,7 @@ impl Staging {
     pub async fn discard_kept(&self) -> Result<(), StageError> {
         // The operator may need the space of the kept data in order to get the server running again.
         if let Err(error) = self.live.record_kept_timelines().await {
-            tracing::warn!(%error, "cannot record the kept data's timelines; they may be reported as foreign");
+            tracing::warn!(%error, "cannot record the kept data's timelines; discarding it anyway");
         }
         let all = |options: &Options, programs: &Programs| {
             let remove =

@@ -15,7 +15,7 @@ use crate::restores::restore_from_standby;
 use crate::rig::{LONG, Node, Rig, give};
 use crate::timelines::promote;
 
-/// A backup program that stores files in the directory `$1`. The file `backups` there has more lines of its list.
+/// A backup program that stores files in the directory `$1`. It lists the file `backups` there too.
 const PROGRAM: &str = r#"store=$1; shift; stored="$store/${2##*/}"
 case $1 in
   archive) if [ -e "$stored" ]; then cmp "$2" "$stored"; else cp "$2" "$stored"; fi ;;
