@@ -26,6 +26,8 @@ use crate::postgres::wal::{pg_wal, timeline_history};
 const QUESTION: Duration = Duration::from_secs(5);
 /// In the state directory: the findings as this host last saw them on its primary.
 const COPY: &str = "archive-timelines";
+/// In the state directory: the name and checksum of the first conflicting file on the primary's timeline.
+const CONFLICT: &str = "archive-conflict";
 
 fn read_bytes(path: &Path) -> Result<Vec<u8>, DiskError> {
     std::fs::read(path).map_err(|source| DiskError::Io { what: "read", path: path.into(), source })
@@ -154,13 +156,11 @@ impl Postgres {
     ) -> Result<(), DiskError> {
         let Live { system, timeline, .. } = *live;
         if let Some(first) = findings.get(&timeline).and_then(|it| it.conflict_from) {
-            // A backup program with a full queue can drop a segment, so a success proves nothing.
             let name = live.line().file_of(first, live.segment_bytes);
-            let is_repaired = first < due
-                && timeline_of(&name) == Some(timeline)
-                && live.files.contains(&name)
+            let is_repaired = timeline_of(&name) == Some(timeline)
+                && (first < due || !live.files.contains(&name))
                 && !catalog.reused_timelines(system, &live.line()).contains_key(&timeline)
-                && self.is_archived_differently(&name).await.is_ok_and(|differs| !differs);
+                && self.is_replaced(live, &name).await.is_ok_and(|is_replaced| is_replaced);
             if is_repaired {
                 let service = escape_literal(&self.archive()?.service);
                 let sql = format!(
@@ -177,8 +177,27 @@ impl Postgres {
             && foreign::add_conflict(findings, timeline, first)
         {
             self.record_findings(system, &[(timeline, findings[&timeline])].into()).await?;
+            let text = self.fingerprint(&live.line().file_of(first, live.segment_bytes)).await?;
+            durable::write(&self.options.state_dir.join(CONFLICT), &text, self.programs().owner)?;
         }
         Ok(())
+    }
+
+    /// The name and the checksum of an archived file.
+    async fn fingerprint(&self, name: &str) -> Result<String, DiskError> {
+        Ok(format!("{name} {:08x}\n", crc32c::crc32c(&self.fetch_bytes(name).await?)))
+    }
+
+    /// Whether the primary's segment has replaced the conflicting one. The archiver's success does not prove
+    /// that, because a backup program with a full queue can drop a segment.
+    async fn is_replaced(&self, live: &Live, name: &str) -> Result<bool, DiskError> {
+        if live.files.contains(name) {
+            return Ok(!self.is_archived_differently(name).await?);
+        }
+        match durable::read(&self.options.state_dir.join(CONFLICT))? {
+            Some(before) if before.starts_with(name) => Ok(self.fingerprint(name).await? != before),
+            _ => Ok(false),
+        }
     }
 
     /// The segment of the present timeline that blocks the archiver now, or that the archive has although the
@@ -205,16 +224,40 @@ impl Postgres {
             .find_map(|(_, name)| segment_of(name, live.segment_bytes))
     }
 
-    /// The known findings, and a conflict on the present timeline that no survey has recorded yet.
+    /// The known findings, and those that no survey has recorded yet.
     async fn present_findings(&self, system: u64) -> Findings {
         let mut findings = self.known_findings(system).await;
-        if let Ok(Some((live, due, catalog))) = self.look().await
-            && live.system == system
-            && let Some(first) = self.own_conflict(&live, due, &catalog).await
+        let Ok(Some((live, due, catalog))) = self.look().await else { return findings };
+        if live.system != system {
+            return findings;
+        }
+        // A standby or a stopped server may be behind the service's own timelines.
+        if self.is_primary().await.is_ok_and(|is_primary| is_primary)
+            && let Ok(abandoned) = self.abandoned_timelines(&live, &catalog)
         {
+            findings.extend(catalog.new_findings(&live, &findings, &abandoned));
+        }
+        if let Some(first) = self.own_conflict(&live, due, &catalog).await {
             foreign::add_conflict(&mut findings, live.timeline, first);
         }
         findings
+    }
+
+    /// The timelines of the data that cutovers have kept.
+    fn abandoned_timelines(
+        &self,
+        live: &Live,
+        catalog: &Catalog,
+    ) -> Result<BTreeSet<u32>, DiskError> {
+        let mut abandoned = BTreeSet::new();
+        for dir in owned::recorded(&self.options, owned::BEFORE)? {
+            let line = timeline_history::line(&dir, pg_wal::newest_timeline(&dir, 1)?)?;
+            // The data from before an upgrade has the same numbers for other timelines.
+            let others = catalog.reused_timelines(live.system, &line);
+            let numbers = line.ancestors.iter().map(|it| it.timeline).chain([line.timeline]);
+            abandoned.extend(numbers.filter(|it| !others.contains_key(it)));
+        }
+        Ok(abandoned)
     }
 
     /// The statements that give a restored copy the findings of the present data. `None`: none are known.
@@ -244,14 +287,7 @@ impl Postgres {
         catalog: &Catalog,
     ) -> Result<Findings, DiskError> {
         let mut findings = self.recorded_findings(live.system).await?;
-        let mut abandoned = BTreeSet::new();
-        for dir in owned::recorded(&self.options, owned::BEFORE)? {
-            let line = timeline_history::line(&dir, pg_wal::newest_timeline(&dir, 1)?)?;
-            // The data from before an upgrade has the same numbers for other timelines.
-            let others = catalog.reused_timelines(live.system, &line);
-            let numbers = line.ancestors.iter().map(|it| it.timeline).chain([line.timeline]);
-            abandoned.extend(numbers.filter(|it| !others.contains_key(it)));
-        }
+        let abandoned = self.abandoned_timelines(live, catalog)?;
         let found = catalog.new_findings(live, &findings, &abandoned);
         match self.record_findings(live.system, &found).await {
             // The next survey tries again, and the archive itself is in order.

@@ -182,12 +182,15 @@ async fn a_blocked_archiver_is_recorded_in_the_data_until_the_archive_has_the_ri
 
     // The operator removes the other server's file. A reload wakes the archiver.
     fs::remove_file(store(&rig).join(&name)).unwrap();
-    let began = Instant::now();
-    while let Some(detail) = primary.pg.survey_archive().await.unwrap().foreign {
-        assert!(began.elapsed() < LONG, "{detail}");
+    let (began, wal) = (Instant::now(), primary.options.data_dir.join("pg_wal"));
+    while !wal.join(format!("archive_status/{name}.done")).exists() {
+        assert!(began.elapsed() < LONG, "{}", primary.log());
         primary.admin(&rig).await.batch_execute("SELECT pg_reload_conf()").await.unwrap();
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+    // A checkpoint can remove the segment before the next survey.
+    fs::remove_file(wal.join(&name)).unwrap();
+    assert_eq!(primary.pg.survey_archive().await.unwrap().foreign, None);
     assert_eq!(primary.value(&rig, conflicts).await, "0");
 }
 
