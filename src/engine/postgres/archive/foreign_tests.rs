@@ -165,3 +165,12 @@ fn the_last_commits_of_a_replaced_primary_are_not_taken_for_a_second_service() {
         }
     }
 }
+
+#[test]
+fn a_promoted_copy_does_not_pass_for_a_failover_while_the_service_may_be_running() {
+    let copy = FAILOVER.replace("stop 350", "stop 3@345 350");
+    let both = format!("{copy}\nwal 7 000000010000000000000005 560 310 340 550");
+    assert!(route(&both, None, None).expect_err("40 s").starts_with("two histories went on"));
+    let later = both.replace("490 590", "490 590 2000");
+    assert!(route(&later, None, Some(&live(1, ""))).is_err(), "the host's own history");
+}

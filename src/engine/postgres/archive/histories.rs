@@ -23,6 +23,9 @@ const HANDOVER_COMMITS: usize = 3;
 /// A primary that is cut off can write commits until its lease ends, although a standby has been promoted.
 /// A server that commits for longer than this after a promotion was not replaced by it.
 const REPLACED_WITHIN_MS: u64 = 600_000;
+/// A server has stopped if another one has archived commits for this much longer. The margin allows for an
+/// `archive_timeout` of five minutes.
+const STOPPED_FOR_MS: u64 = 360_000;
 
 /// A timeline with its ancestors.
 #[derive(Clone, Debug)]
@@ -250,16 +253,12 @@ impl Branch {
         then.ran()
             && then.before != theirs.before
             && !is_staged
-            && !self.has_replaced((rival, theirs), reader).await
+            && !self.has_replaced(rival, reader).await
     }
 
     /// Whether this branch left the history of `rival` by a failover, and `rival` stopped soon afterwards.
-    async fn has_replaced(
-        &self,
-        (rival, theirs): (&Self, &Activity),
-        reader: &mut dyn Reader,
-    ) -> bool {
-        if rival.system != self.system || rival.rank() > self.rank() {
+    async fn has_replaced(&self, rival: &Self, reader: &mut dyn Reader) -> bool {
+        if rival.is_live || rival.system != self.system || rival.rank() > self.rank() {
             return false;
         }
         let is_shared = |timeline: u32| {
@@ -277,13 +276,16 @@ impl Branch {
             _ => None,
         });
         let Some(promoted) = promoted else { return false };
-        let limit = Time::from(WallMs(promoted.0 + REPLACED_WITHIN_MS));
-        // Only the rival's very last commit shows that it has stopped.
-        let last = match theirs.after {
-            None => theirs.before.clone(),
-            Some(_) => rival.activity(None, reader).await.ok().and_then(|it| it.before),
+        let (Some(theirs), Some(own)) =
+            (rival.last_commit(reader).await, self.last_commit(reader).await)
+        else {
+            return false;
         };
-        last.is_some_and(|last| last <= limit)
+        theirs.0 <= promoted.0 + REPLACED_WITHIN_MS && theirs.0 + STOPPED_FOR_MS < own.0
+    }
+
+    async fn last_commit(&self, reader: &mut dyn Reader) -> Option<WallMs> {
+        times::from_rfc_3339(&self.activity(None, reader).await.ok()?.before?.0)
     }
 
     /// Whether a server may have started or stopped in the segment at this place of `numbers`. A restore may
