@@ -261,7 +261,7 @@ fn a_fence_without_a_holder_proves_nothing_and_can_be_aborted_in_a_lost_site() {
     let abort = RoleCommand::CloseFence { fence: bench.fence(EU), reason: "back".into() };
     done(bench.as_cluster(Command::Role(site(EU), abort)));
     done(bench.as_cluster(open()));
-    assert!(bench.state.proof_of_takeover(&bench.pair()).unwrap().is_err());
+    assert!(bench.state.proof_of_takeover(bench.pair()).unwrap().is_err());
 }
 
 #[test]
