@@ -3,7 +3,10 @@
 use std::ops::ControlFlow;
 
 use regent_core::decide::roles::verdict::SILENT_AFTER;
+use regent_core::reason;
+use regent_core::reply::Rejection;
 use regent_rpc::convert::pairs::pair_spec_in;
+use regent_rpc::convert::status::rejected;
 use regent_rpc::convert::topology::spec_in;
 use regent_rpc::convert::upkeep::settings_in;
 use regent_rpc::method;
@@ -14,11 +17,11 @@ use serde_json::{Value, json};
 pub use super::apply::Apply;
 use super::apply::{apply, expect};
 use super::election::Read;
-use super::{explanation, pairs, role_change};
-use crate::connect::Cluster;
+use super::{pairs, role_change};
+use crate::connect::{Cluster, from_status};
 use crate::context::Context;
 use crate::declare::{self, Declaration};
-use crate::error::{CliError, Context as _, Outcome};
+use crate::error::{CliError, Context as _, Kind, Outcome};
 use crate::follow::{Mark, Step, follow};
 use crate::render::diff;
 use crate::render::table::Table;
@@ -263,14 +266,14 @@ async fn delete(context: &Context, name: String, expect_revision: Option<u64>) -
     if !name.is_empty() && !pairs::find(&cluster, &name, None).await.is_empty() {
         return pairs::declared::delete(context, &cluster, name, expect(expect_revision)).await;
     }
-    let holder = former_primary(&cluster, &name).await?;
+    let what = format!("delete service {name:?}");
+    let holder = former_primary(&cluster, &name, &what).await?;
     let request = v1::DeleteServiceRequest {
         request: cluster.request(),
         name: name.clone(),
         expect: expect(expect_revision),
     };
-    let answer =
-        cluster.call(&format!("delete service {name:?}"), method::DELETE_SERVICE, &request).await?;
+    let answer = cluster.call(&what, method::DELETE_SERVICE, &request).await?;
     let result = || json!({ "deleted": name, "stamp": json::stamp(&answer.stamp) });
     context.out.value(result, || format!("{name} is deleted"));
     if let Some(holder) = holder {
@@ -284,9 +287,14 @@ async fn delete(context: &Context, name: String, expect_revision: Option<u64>) -
 
 /// The primary of a service that is about to be deleted. An expired lease does not prove that it has stopped,
 /// because it may be holding (protocol.md K), so this fails while a standby still streams from it.
-async fn former_primary(cluster: &Cluster, service: &str) -> Outcome<Option<String>> {
-    // The deletion itself reports an unknown service, or unreachable coordinators.
-    let Ok(seen) = explanation::ask(cluster, service).await else { return Ok(None) };
+async fn former_primary(cluster: &Cluster, service: &str, what: &str) -> Outcome<Option<String>> {
+    let request = v1::ExplainRequest { service: service.to_owned() };
+    let seen = match cluster.call(what, method::EXPLAIN, &request).await {
+        Ok(seen) => seen,
+        // The deletion gives its own reason for an unknown service, an invalid name or a missing right.
+        Err(error) if matches!(error.kind, Kind::Refused | Kind::Usage) => return Ok(None),
+        Err(error) => return Err(error),
+    };
     let Some(role) = seen.role.filter(|role| !role.holder.is_empty()) else { return Ok(None) };
     let streams = |one: &&v1::InstanceView| {
         let fact = one.fact.as_ref();
@@ -294,15 +302,18 @@ async fn former_primary(cluster: &Cluster, service: &str) -> Outcome<Option<Stri
         let receiver = fact.and_then(|it| it.observation.as_ref()?.receiver.as_ref());
         receiver.is_some_and(|it| it.streams && it.from == role.holder)
     };
-    // While the lease is valid, the coordinators refuse the deletion themselves.
-    match seen.instances.iter().find(streams).filter(|_| !role.lapsed.is_empty()) {
-        Some(standby) => Err(CliError::refused(format!(
-            "the lease of {} has expired, but it is still running and streaming to {}",
-            role.holder, standby.instance
-        ))
-        .hint("stop the primary first: see \"Release a service\" in docs/postgres.md")),
-        None => Ok(Some(role.holder)),
+    let Some(standby) = seen.instances.iter().find(streams) else { return Ok(Some(role.holder)) };
+    if role.lapsed.is_empty() {
+        // The coordinators would give the same answer, unless the lease expired before the request reached them.
+        let by = reason!(lease_held, holder = role.holder);
+        let in_use = Rejection::InUse { what: "service".to_owned(), name: service.to_owned(), by };
+        return Err(from_status(what, "the coordinators", &rejected(&in_use)));
     }
+    Err(CliError::refused(format!(
+        "the lease of {} has expired, but it is still running and streaming to {}",
+        role.holder, standby.instance
+    ))
+    .hint("stop the primary first: see \"Release a service\" in docs/postgres.md"))
 }
 
 async fn release(context: &Context, name: String, reason: String) -> Outcome {
