@@ -74,21 +74,31 @@ pub(super) fn renew(stage: &Stage, machine: &str, is_member: bool) -> Result<Str
     .doing("remove a member")?;
     let mut add = vec!["members", "add", "--address", &old.grpc, "--http-address", &old.http];
     add.extend(["--region", &old.region, "--zone", &old.zone, "-o", "json"]);
-    let added: Value = serde_json::from_str(&retry(STEP, || stage.verb(&add))?)?;
-    let id = added["node"].as_u64().doing("read the new id")?;
-    become_new(stage, machine, id)?;
-    // The level can rise between the removal of the last old node and the addition. As the upgrade guide
-    // says, the successor then gets this release.
-    let level = || Ok(stage.runtime.block_on(client.status())?.feature_level);
-    if stage.plan.previous && retry(STEP, level)? == FEATURE_LEVEL {
-        stage.machine(machine).install(Some(&stage.binary))?;
+    let status = || Ok(stage.runtime.block_on(client.status())?);
+    // A new leader does not know an addition that waited for its node, so the runbook then starts again.
+    loop {
+        let term = retry(STEP, status)?.term;
+        let added: Value = serde_json::from_str(&retry(STEP, || stage.verb(&add))?)?;
+        let id = added["node"].as_u64().doing("read the new id")?;
+        become_new(stage, machine, id)?;
+        // The level can rise between the removal of the last old node and the addition. As the upgrade guide
+        // says, the successor then gets this release.
+        if stage.plan.previous && retry(STEP, status)?.feature_level == FEATURE_LEVEL {
+            stage.machine(machine).install(Some(&stage.binary))?;
+        }
+        let votes = retry(STEP, || {
+            stage.start_anyway(machine)?;
+            if status()?.term > term && !members()?.contains(&id) {
+                return Ok(false);
+            }
+            stage.runtime.block_on(client.promote_member(NodeId(id)))?;
+            Ok(true)
+        });
+        if votes.doing("promote a member")? {
+            return Ok(format!("node {} is gone, and node {id} votes", old.id));
+        }
+        stage.kill_all(machine)?;
     }
-    retry(STEP, || {
-        stage.start_anyway(machine)?;
-        Ok(stage.runtime.block_on(client.promote_member(NodeId(id)))?)
-    })
-    .doing("promote a member")?;
-    Ok(format!("node {} is gone, and node {id} votes", old.id))
 }
 
 pub fn restore(strike: &Strike) -> Result<String> {
