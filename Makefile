@@ -1,136 +1,134 @@
-# The commands for people and for CI. `verify` never writes to the tree, `fix` may.
+# The commands for developers and for CI. A bare `make` prints the lines that begin with `##`, and runs nothing else.
 
 SHELL := bash
-.PHONY: basics demo manual deb rpm image-context release hosts patroni-tools operator kubernetes test test-rest labs console observability soak campaign quick check verify fix setup long fuzz bench clean
+.PHONY: help demo test manual quick fix check verify test-all labs console observability patroni-tools operator test-rest \
+  hosts kubernetes long soak campaign fuzz bench deb rpm image-context release basics setup clean
 
-# Shows the main job: the primary's host dies, a standby takes over, and no row is lost.
-demo: basics
+help:
+	@awk -F ':.*## ' '/^## / { printf "%s%s\n", groups++ ? "\n" : "", substr($$0, 4) } \
+	  /^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
+
+## Try Regent
+
+demo: basics ## the primary's host dies, a standby takes over, and no row is lost
 	scripts/demo
 
-# Builds the manual as a site with search, in target/manual.
-manual:
-	scripts/manual
+test: basics ## unit, property and model tests, and real PostgreSQL under its main faults
+	scripts/test/basic
 
-# Builds the Debian package, in target/deb. It needs a glibc as new as this machine's.
-deb:
-	scripts/need-rust
-	cargo build --release --locked --bin regent
-	deploy/debian/build target/release/regent target/deb
+manual: ## build the manual as a site with search, in target/manual
+	scripts/manual/build
 
-# The same for the RPM, in target/rpm.
-rpm:
-	scripts/need-rust
-	cargo build --release --locked --bin regent
-	deploy/rpm/build target/release/regent target/rpm
+## Check a change (see CONTRIBUTING.md)
 
-# Builds the files that deploy/container/Containerfile needs, in target/image: the package and the operator.
-image-context:
-	scripts/need-rust
-	cargo build --release --locked --bin regent
-	rm -rf target/image
-	deploy/debian/build target/release/regent target/image
-	operator=$$(scripts/operator release) && install -m 755 --strip "$$operator" target/image
+quick: ## while you work: formatting, and the unit tests of the crates that you changed
+	scripts/install/need-rust
+	scripts/test/quick
 
-# Builds Debian packages, RPMs and tarballs for glibc 2.28, for x86_64 and aarch64, in target/dist: see RELEASING.md.
-release:
-	scripts/release
+fix: ## format the code, and rewrite generated code, references and expected results
+	scripts/install/need-rust
+	cargo fmt --all
+	UPDATE=1 cargo test --locked --workspace -q --test generated
+	. scripts/lib/one-build && UPDATE=1 cargo test "$${anchors[@]}" -q -p regent-core --lib state::tests::script
+	. scripts/lib/one-build && UPDATE=1 cargo test "$${anchors[@]}" -q -p regent-verbs --lib -- status::tests declare::tests
+	UPDATE=1 cargo test --locked --workspace -q --test it the_reference_of_verbs
 
-# Follows the pages on installation, upgrade and migration on hosts with systemd. It needs root.
-hosts:
-	scripts/hosts
+verify: ## the gate, as CI runs it: demo, test, check, operator, and a fixed list of labs
+	REGENT_CI_CACHE= .ci/run
 
-# Compares the answers of check_patroni and HAProxy for Regent and for a real Patroni, in six states.
-patroni-tools:
-	scripts/patroni-tools
+test-all: ## the second tier: all other tests, or those of some areas with AREA="restores sites"
+	scripts/test/all $(AREA)
 
-# Lints and unit tests of the Kubernetes operator, and the tests of its chart. It needs no cluster.
-operator:
+## Run one part of those checks
+
+check: setup ## formatting, lints, type checks, licences and the manual's links
+	scripts/lint/all
+
+operator: ## lints and unit tests of the Kubernetes operator and its chart; needs no cluster
 	scripts/operator
 
-# Follows docs/kubernetes.md on a real Kubernetes, and then causes faults beside a writer. It needs root.
-kubernetes:
-	scripts/kubernetes
-
-# Unit, property and model tests, some seeds, and real PostgreSQL through its main faults. It needs no root.
-test: basics
-	scripts/test
-
-# The other tests for each change: end-to-end, crash states, the simulator, and three minutes of faults.
-test-rest: setup
-	scripts/test-rest
-
-# All labs with databases, also the slow variants that `test-rest` leaves out.
-labs: setup
+labs: setup ## all labs with databases, from both tiers
 	scripts/nextest --profile labs
 
-# Chromium drives the console through the loss of a region.
-console: basics
-	scripts/console
+console: basics ## Chromium drives the console through the loss of a region
+	scripts/test/console
 
-# A real Prometheus runs the alert rules and the dashboards' queries against a lab.
-observability: basics
-	scripts/observability
+observability: basics ## a real Prometheus runs the alert rules and the dashboards' queries
+	scripts/test/observability
 
-# Faults against real processes for hours, and each named plan. It needs root. A second call goes on where the
-# first one ended, as long as the product's sources are the same. MINUTES limits one soak of one call.
+patroni-tools: ## compare what check_patroni and HAProxy see of Regent and of a real Patroni
+	scripts/test/patroni-tools
+
+# Each test of both tiers that `make test` leaves out.
+test-rest: setup
+	scripts/nextest --profile gate
+	scripts/test/all
+
+## Test a release (see RELEASING.md); most of these need root, and some take hours
+
+hosts: ## follow the pages on installation, upgrade and migration on hosts with systemd
+	scripts/test/hosts
+
+kubernetes: ## follow docs/kubernetes.md on a real Kubernetes, and then cause faults
+	scripts/kubernetes
+
+long: setup ## an upgrade from the last release, all PostgreSQL versions, thousands of seeds
+	scripts/test/long
+
+# A second call continues where the first one ended, as long as the product's sources are the same. MINUTES limits one
+# soak of one call.
 HOURS ?= 3
 SOAK ?= quorum lease previous
-soak:
+soak: ## each named plan, and random faults against real processes for HOURS in each mode
 	jepsen/run plans
 	trap 'jepsen/run evidence' EXIT; set -e; \
 	  for soak in $(SOAK); do jepsen/run soak $$soak --hours $(HOURS) $(if $(MINUTES),--minutes $(MINUTES)); done
 
-# 100,000 role changes in the simulator, and 10,000 for each kind of proof.
-campaign:
-	scripts/need-rust
+campaign: ## 100,000 role changes in the simulator, and 10,000 for each kind of proof
+	scripts/install/need-rust
 	cargo build --locked --config .cargo/optimised.toml --workspace --bins --test tidy
 	target/debug/regent-sim --depth databases --code "$$(scripts/code-hash)" \
 	  --campaign "jepsen/results/simulation/$$(cat tests/previous)-$$(scripts/code-hash).json"
 	jepsen/run evidence
 
-# A verdict while you work: format, tidy, and the unit tests of the crates that you changed.
-quick:
-	scripts/need-rust
-	scripts/quick
-
-# The whole check, as CI runs it.
-verify: check operator test test-rest
-
-# Formatting, lints, licences and docs. It never writes to the tree.
-check: setup
-	scripts/check
-
-# Formats the code, and rewrites generated files: the code of the protos, core scripts, screens, the references.
-fix:
-	scripts/need-rust
-	cargo fmt --all
-	UPDATE=1 cargo test --locked --workspace -q --test generated
-	. scripts/one-build && UPDATE=1 cargo test "$${anchors[@]}" -q -p regent-core --lib state::tests::script
-	. scripts/one-build && UPDATE=1 cargo test "$${anchors[@]}" -q -p regent-verbs --lib -- status::tests declare::tests
-	UPDATE=1 cargo test --locked --workspace -q --test it the_reference_of_verbs
-
-# Installs what `demo` and `test` need. Without the right to do so, it prints the command that does.
-basics:
-	@scripts/need-rust
-	@scripts/need-postgres
-	@scripts/need-haproxy
-
-# The same for all other tests.
-setup:
-	scripts/setup
-
-# Runs that take too long for every change: an upgrade, hundreds of kills, thousands of seeds.
-long: setup
-	scripts/long
-
-# Fuzzes each reader that Regent has written itself, for FUZZ_SECONDS.
 FUZZ_SECONDS ?= 300
-fuzz: setup
+fuzz: setup ## fuzz each of Regent's own parsers for FUZZ_SECONDS
 	REGENT_FUZZ_SECONDS=$(FUZZ_SECONDS) scripts/nextest --profile fuzz
 
-# Measures the rows of docs/performance.md on this machine.
-bench:
+bench: ## measure the figures of docs/performance.md on this machine
 	scripts/bench
 
-clean:
+## Build packages
+
+deb: ## the Debian package for this machine's glibc or a newer one, in target/deb
+	scripts/install/need-rust
+	cargo build --release --locked --bin regent
+	deploy/debian/build target/release/regent target/deb
+
+rpm: ## the same as an RPM, in target/rpm
+	scripts/install/need-rust
+	cargo build --release --locked --bin regent
+	deploy/rpm/build target/release/regent target/rpm
+
+image-context: ## the files that deploy/container/Containerfile needs, in target/image
+	scripts/install/need-rust
+	cargo build --release --locked --bin regent
+	rm -rf target/image
+	deploy/debian/build target/release/regent target/image
+	operator=$$(scripts/operator release) && install -m 755 --strip "$$operator" target/image
+
+release: ## all packages and tarballs for glibc 2.28 on x86_64 and aarch64, in target/dist
+	scripts/release/build
+
+## Install and clean up; without root, these print the command that installs
+
+basics: ## what demo and test need: PostgreSQL and HAProxy
+	@scripts/install/need-rust
+	@scripts/install/need-postgres
+	@scripts/install/need-haproxy
+
+setup: ## what the other tests need
+	scripts/install/setup
+
+clean: ## remove the build and the tests' tools
 	cargo clean

@@ -1,4 +1,4 @@
-# .ci/run for the change of a push or a pull request, and the whole check for a tag.
+# The gate (.ci/run) for each push and pull request. A tag also needs the second tier of tests before its release is built.
 # This workflow is checked with actionlint. It has not run on GitHub.
 name: CI
 
@@ -17,24 +17,22 @@ env:
 jobs:
   check:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 180
     steps:
       - uses: actions/checkout@v4
-        with:
-          # For the base.
-          fetch-depth: 0
       # The tests take PostgreSQL 18 and some tools from conda-forge.
       - uses: mamba-org/setup-micromamba@v2
       - name: .ci/run
         env:
-          REGENT_CI_BASE: ${{ github.ref_type == 'tag' && 'none' || github.event.pull_request.base.sha || github.event.before }}
-          # A runner builds from the beginning, and no later run learns which labs did not fit.
+          # A runner keeps nothing between runs.
           REGENT_CI_CACHE: ""
-          REGENT_CI_MINUTES: "65"
         # As root, for network namespaces and mounts. PostgreSQL's user must be able to reach the program.
         run: |
           chmod o+x "$HOME"
           sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run
+      - name: make test-all
+        if: github.ref_type == 'tag'
+        run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" make test-all
 
   release:
     if: startsWith(github.ref, 'refs/tags/v')

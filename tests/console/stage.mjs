@@ -10,7 +10,7 @@ import { createInterface } from "node:readline";
 import { after } from "node:test";
 import { promisify } from "node:util";
 
-// scripts/console installs them outside the tree, where only `require` looks.
+// scripts/test/console installs them outside the tree, where only `require` looks.
 const [{ chromium }, axe] = ["playwright-core", "axe-core"].map(createRequire(import.meta.url));
 const { REGENT_BIN, REGENT_TEST_DIR, CHROMIUM, CONSOLE_SHOTS } = process.env;
 const DESKTOP = { width: 1440, height: 900 };

@@ -1,6 +1,6 @@
 //! Two neighbouring releases run together: processes of the previous one are replaced one by one.
 //!
-//! `scripts/long` builds the previous release and runs these with the feature `previous`. Without the
+//! `scripts/test/long` builds the previous release and runs these with the feature `previous`. Without the
 //! feature they are compiled and are no tests, so that no run counts what it did not try.
 
 #![cfg_attr(not(feature = "previous"), allow(dead_code))]
@@ -21,7 +21,8 @@ use crate::database::cutover::approvals::{BOB, COUNT, CY};
 use crate::database::cutover::restores::{archived, drill};
 use crate::database::cutover::site::{Site, well};
 use crate::database::load::Load;
-use crate::database::rig::{Rig, TTL};
+use crate::database::rig::Rig;
+use crate::database::timeouts::ttl;
 use crate::exhausted::fill_the_log;
 use crate::members;
 use crate::own::said;
@@ -272,7 +273,7 @@ async fn adopt(rig: &mut Rig, load: &Load, primary: usize) {
     replace_agent(rig, primary).await;
     assert_eq!(rig.redundant().await, primary);
     // Rows must flow for longer than the right that the killed agent had left in the fencer.
-    load.resumed(replaced + TTL, None).await;
+    load.resumed(replaced + ttl(), None).await;
     assert_eq!(rig.postmaster(primary).await, postmaster, "PostgreSQL was started again");
     assert_eq!(rig.seen(primary).await.fencer_pid, fencer, "the fencer is another one");
     assert_eq!(rig.role().await.epoch, epoch, "another instance was promoted");

@@ -81,7 +81,7 @@ def parse() -> Namespace:
 def regent_binary() -> Path:
     if given := os.environ.get("REGENT_BIN"):
         return Path(given).resolve()
-    subprocess.run(["scripts/need-rust"], check=True, stdout=sys.stderr)
+    subprocess.run(["scripts/install/need-rust"], check=True, stdout=sys.stderr)
     subprocess.run(["cargo", "build", "--release", "--locked", "--bin", "regent"], check=True)
     return Path(os.environ.get("CARGO_TARGET_DIR", "target"), "release/regent").resolve()
 
@@ -130,7 +130,7 @@ class Run:
         parts = self.options.parts
         clusters: list[Cluster] = [*self.regents]
         if not self.options.no_patroni:
-            subprocess.run(["scripts/need-patroni"], check=True, stdout=sys.stderr)
+            subprocess.run(["scripts/install/need-patroni"], check=True, stdout=sys.stderr)
             print(f"- Patroni {version('patroni')}, {run('etcd', '--version').splitlines()[0]}")
             clusters.append(Patroni("Patroni", self.work / "patroni", self.bin_dir))
         table = Comparison([cluster.name for cluster in clusters])
@@ -150,7 +150,7 @@ class Run:
             table.show()
 
     def pgbouncer(self) -> None:
-        subprocess.run(["scripts/need-pgbouncer"], check=True, stdout=sys.stderr)
+        subprocess.run(["scripts/install/need-pgbouncer"], check=True, stdout=sys.stderr)
         regent, options, table = self.regent, self.options, Comparison([self.regent.name])
         try:
             regent.up(load.SETTINGS)
@@ -169,7 +169,7 @@ class Run:
         table.show()
 
     def beside_sentinel(self) -> None:
-        subprocess.run(["scripts/need-redis"], check=True, stdout=sys.stderr)
+        subprocess.run(["scripts/install/need-redis"], check=True, stdout=sys.stderr)
         print(f"- {run(sentinel.program(), '--version').split(' sha=')[0]}")
         table = Comparison([self.regent.name, *sentinel.PEERS])
         for turn in range(self.options.runs):

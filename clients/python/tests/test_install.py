@@ -1,4 +1,4 @@
-"""The two installations that scripts/python-client has made."""
+"""The two installations that scripts/test/python-client has made."""
 
 import os
 import re

@@ -40,7 +40,7 @@ impl Program {
             .stdout(Stdio::piped())
             .stderr(log)
             .spawn()
-            .expect("scripts/setup was run");
+            .expect("scripts/install/setup was run");
         let to = child.stdin.take().unwrap();
         let from = BufReader::new(child.stdout.take().unwrap());
         let mut program = Self { child, to, from };

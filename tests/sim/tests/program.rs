@@ -1,5 +1,5 @@
 //! The program as people run it. (Being there, this test also has the program built together with all
-//! others: scripts/test-rest runs it afterwards.)
+//! others: scripts/test/all runs it afterwards.)
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
