@@ -1,9 +1,12 @@
 //! Free ports on loopback that stay free: outside the range from which the kernel takes ports for
 //! outgoing connections, because a dead node's port must still be free when it is started again.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::net::{Ipv4Addr, TcpListener};
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 
+use parking_lot::Mutex;
 use rand::RngExt as _;
 
 /// Linux gives outgoing connections 32768-60999 unless told otherwise; 20000-31999 is below that
@@ -13,8 +16,28 @@ const RANGE: std::ops::Range<u16> = 20_000..32_000;
 /// Tries before giving up: even with half the range taken, 1,000 misses do not happen.
 const TRIES: usize = 1_000;
 
-/// Finds `count` ports without a listener. Another program may still take one first. The caller
-/// notices that when its server does not come up, and asks again.
+/// A process keeps only its newest claims, because each one takes a file descriptor. A lab needs at most 50.
+const MOST_CLAIMS: usize = 128;
+
+static CLAIMS: Mutex<VecDeque<UnixDatagram>> = Mutex::new(VecDeque::new());
+
+/// Claims a port against other labs on this machine, for as long as this process runs.
+///
+/// A port has no listener before its server starts, or while a test keeps that server down, so another lab
+/// would find it free. The claim is a name in the abstract socket namespace, which leaves no file behind.
+fn claim(port: u16) -> bool {
+    let name = SocketAddr::from_abstract_name(format!("regent-lab-port-{port}"));
+    let Ok(socket) = name.and_then(|name| UnixDatagram::bind_addr(&name)) else { return false };
+    let mut claims = CLAIMS.lock();
+    if claims.len() == MOST_CLAIMS {
+        claims.pop_front();
+    }
+    claims.push_back(socket);
+    true
+}
+
+/// Finds `count` ports that have no listener, and that no other lab has claimed. Another program may still
+/// take one first. The caller notices that when its server does not come up, and asks again.
 pub fn free(count: usize) -> Option<Vec<u16>> {
     let mut random = rand::rng();
     let mut found = BTreeSet::new();
@@ -23,7 +46,7 @@ pub fn free(count: usize) -> Option<Vec<u16>> {
             break;
         }
         let port = random.random_range(RANGE);
-        if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
+        if claim(port) && TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
             found.insert(port);
         }
     }
@@ -33,6 +56,12 @@ pub fn free(count: usize) -> Option<Vec<u16>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_port_without_a_listener_cannot_be_claimed_again() {
+        let port = free(1).expect("a machine with free ports")[0];
+        assert!(!claim(port));
+    }
 
     #[test]
     fn ports_are_different_from_each_other_and_can_be_listened_on() {

@@ -14,6 +14,8 @@ use regent_rpc::client::{CallError, Client, ClientOptions};
 use regent_rpc::convert::common::Freshness;
 use regent_rpc::tls::{Tls, TlsFiles};
 
+use crate::database::timeouts::patience;
+
 /// The binary under test.
 pub const REGENT: &str = env!("CARGO_BIN_EXE_regent");
 /// How long anything may take that should take milliseconds: the machine may be busy.
@@ -224,8 +226,9 @@ pub async fn until(what: &str, holds: impl AsyncFnMut() -> bool) {
     within(PATIENCE, what, holds).await;
 }
 
-/// The same for a condition that takes longer by design.
+/// The same for a condition that takes longer by design. A relaxed lab waits longer than `limit`.
 pub async fn within(limit: Duration, what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    let limit = patience(limit);
     let deadline = Instant::now() + limit;
     while !holds().await {
         assert!(Instant::now() < deadline, "{what} did not come within {limit:?}");

@@ -7,7 +7,8 @@ use regent_lab::databases::{signal_agent, start_agent};
 use regent_lab::process::Fault;
 
 use super::load::Load;
-use super::rig::{Rig, TTL, bound};
+use super::rig::{Rig, bound};
+use super::timeouts::ttl;
 use crate::cluster::PATIENCE;
 
 pub async fn end_agent(rig: &Rig, at: usize, how: Fault) {
@@ -24,10 +25,10 @@ async fn succeeded(rig: &mut Rig, load: &Load) -> Instant {
     let postmaster = rig.postmaster(old).await;
     let fault = Instant::now();
     end_agent(rig, old, Fault::Kill).await;
-    assert!(postmaster.wait_gone(2 * TTL).await, "PostgreSQL outlives its lease");
+    assert!(postmaster.wait_gone(2 * ttl()).await, "PostgreSQL outlives its lease");
     let ended = Instant::now();
     let first = load.resumed(fault, Some(old)).await;
-    assert!(first.done - fault < 2 * TTL + Duration::from_secs(10), "{:?}", first.done - fault);
+    assert!(first.done - fault < 2 * ttl() + Duration::from_secs(10), "{:?}", first.done - fault);
     load.progress(100).await;
     assert_eq!(rig.heal().await, first.host);
     assert!(rig.seen(old).await.is_standby());
@@ -51,7 +52,7 @@ async fn adopted(what: &str, mode: Mode) {
         start_agent(&mut rig.cluster.lab, primary).unwrap();
         assert_eq!(rig.redundant().await, primary);
         // Rows must flow for longer than the right that the former agent had left in the fencer.
-        load.resumed(ended + TTL, None).await;
+        load.resumed(ended + ttl(), None).await;
     }
     let now = Instant::now();
 

@@ -8,6 +8,7 @@ use regent_rpc::pb::v1;
 
 use super::load::Load;
 use super::rig::Rig;
+use super::timeouts::ttl;
 use crate::cluster::{Cluster, until};
 
 /// A service in lease mode that may lose nothing without being asked.
@@ -55,7 +56,7 @@ async fn a_denied_loss_promotes_nobody_and_the_old_primary_goes_on_when_it_is_ba
     })
     .await;
     // The test needs this whole time: it is longer than a question or a grant would take.
-    tokio::time::sleep(Duration::from_secs(4)).await;
+    tokio::time::sleep(ttl() + Duration::from_secs(1)).await;
     assert!(load.writer.ledger().first_ack(fault + Duration::from_secs(1)).is_none());
     assert!(rig.view().await.primary().is_none());
 

@@ -7,7 +7,8 @@ use regent_lab::databases::SERVICE;
 use regent_lab::process::Fault;
 
 use super::load::Load;
-use super::rig::{Rig, TTL};
+use super::rig::Rig;
+use super::timeouts::ttl;
 use crate::cluster::until;
 
 /// Several times as long as a lease.
@@ -63,7 +64,7 @@ async fn without_coordinators_a_lease_primary_stops_within_its_ttl_and_nobody_is
     // The test needs this whole time: at its end no instance may take rows.
     tokio::time::sleep(HOLD).await;
     let last = load.writer.ledger().last_ack().unwrap().done;
-    assert!(last < fault + TTL, "rows for {:?} after the last coordinator", last - fault);
+    assert!(last < fault + ttl(), "rows for {:?} after the last coordinator", last - fault);
     let seen = rig.view().await;
     assert!(seen.primary().is_none(), "{seen:?}");
     for (at, one) in seen.instances.iter().enumerate().filter(|(at, _)| *at != primary) {

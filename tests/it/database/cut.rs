@@ -12,7 +12,8 @@ use regent_lab::writer::{Access, Fate, Ledger, Locals, Table, Verdict, verify};
 use regent_rpc::pb::v1;
 
 use super::load::Load;
-use super::rig::{Rig, TTL, bound};
+use super::rig::{Rig, bound};
+use super::timeouts::ttl;
 use crate::cluster::{PATIENCE, until};
 
 /// From a cut to the first row of another primary, on a busy machine.
@@ -121,12 +122,12 @@ async fn in_lease_mode_a_host_whose_packets_stop_is_replaced_after_the_lapse() {
     let fault = cut(&rig, rig.name(old).as_str(), &[]);
     rig.kill_host(old);
     let first = load.resumed(fault, Some(old)).await;
-    assert!(first.done - fault < TTL + SOON, "{:?}", first.done - fault);
+    assert!(first.done - fault < ttl() + SOON, "{:?}", first.done - fault);
     load.progress(100).await;
     assert_eq!(rig.heal().await, first.host);
     let operation = rig.finished().await;
     assert_eq!(operation.out, "its armed lease lapsed", "{operation:?}");
-    load.kept_within(&rig, bound(&operation), fault + TTL).await;
+    load.kept_within(&rig, bound(&operation), fault + ttl()).await;
 }
 
 /// The old primary lives, its clients are with it, and it may reach `kept`.
@@ -302,7 +303,7 @@ async fn in_lease_mode_a_primary_that_is_cut_off_stops_within_its_lease_and_lose
 
     let fault = cut(&rig, rig.name(old).as_str(), &[]);
     let first = load.resumed(fault, Some(old)).await;
-    assert!(first.done - fault < TTL + SOON, "{:?}", first.done - fault);
+    assert!(first.done - fault < ttl() + SOON, "{:?}", first.done - fault);
     load.progress(100).await;
     assert_eq!(rig.heal().await, first.host);
     load.progress(100).await;
@@ -311,7 +312,7 @@ async fn in_lease_mode_a_primary_that_is_cut_off_stops_within_its_lease_and_lose
     assert_eq!(operation.out, "its armed lease lapsed", "{operation:?}");
     let (ledger, verdict) = side.end(&rig).await;
     let (last, new) = (last_ack(&ledger), granted(&operation));
-    assert!(last < fault + TTL, "a row {:?} after the cut", last - fault);
+    assert!(last < fault + ttl(), "a row {:?} after the cut", last - fault);
     assert!(last < new, "the old primary acknowledged {:?} after the grant", last - new);
     let acked = ledger.attempts().iter().filter(|one| one.fate == Fate::Acked);
     let lost: Vec<_> = acked.filter(|one| verdict.lost.contains(&one.id)).collect();
@@ -320,7 +321,7 @@ async fn in_lease_mode_a_primary_that_is_cut_off_stops_within_its_lease_and_lose
     assert!(span <= bound, "{} rows of {span:?} are lost, not {bound:?}", lost.len());
     let counted = counted(&rig, old);
     assert!(counted.is_some_and(|counted| counted >= lost.len() as u64), "{counted:?}");
-    load.kept_within(&rig, bound, fault + TTL).await;
+    load.kept_within(&rig, bound, fault + ttl()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -350,7 +351,7 @@ async fn while_the_nodes_cannot_reach_each_other_writes_go_on() {
     })
     .await;
     // This is longer than a lease, so the lease must be renewed through the new leader.
-    let over = fault + 3 * TTL;
+    let over = fault + 3 * ttl();
     tokio::time::sleep(over.saturating_duration_since(Instant::now())).await;
     network(&rig).mend().unwrap();
     rig.cluster.ready().await;

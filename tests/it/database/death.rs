@@ -6,7 +6,8 @@ use regent_core::spec::Mode;
 use regent_lab::process::Fault;
 
 use super::load::Load;
-use super::rig::{Rig, TTL, bound};
+use super::rig::{Rig, bound};
+use super::timeouts::ttl;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_postmaster_is_proven_stopped_before_its_lease_lapses() {
@@ -47,14 +48,14 @@ async fn in_lease_mode_a_host_that_is_gone_is_succeeded_after_the_lapse_within_t
     let fault = Instant::now();
     rig.kill_host(old);
     let first = load.resumed(fault, Some(old)).await;
-    assert!(first.done - fault < TTL + Duration::from_secs(15), "{:?}", first.done - fault);
+    assert!(first.done - fault < ttl() + Duration::from_secs(15), "{:?}", first.done - fault);
     load.progress(100).await;
     assert_eq!(rig.heal().await, first.host);
 
     let operation = rig.finished().await;
     assert_eq!(operation.out, "its armed lease lapsed", "{operation:?}");
     assert_eq!(operation.complete, "the loss bound is within the policy", "{operation:?}");
-    load.kept_within(&rig, bound(&operation), fault + TTL).await;
+    load.kept_within(&rig, bound(&operation), fault + ttl()).await;
 }
 
 /// `make test` runs these.

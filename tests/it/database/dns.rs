@@ -23,7 +23,7 @@ fn dig(port: u16, args: &[&str]) -> String {
         .args(["@127.0.0.1", "-p", &port.to_string(), "+norecurse", "+time=2", "+tries=2"])
         .args(args)
         .output()
-        .expect("scripts/setup installs dig");
+        .expect("scripts/install/setup installs dig");
     String::from_utf8(out.stdout).unwrap()
 }
 

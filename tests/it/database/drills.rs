@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::load::Load;
 use super::regions::question;
 use super::rig::{Layout, Rig};
+use super::timeouts::patience;
 use crate::cluster::{PATIENCE, REGENT, until};
 use crate::http_port::ask;
 
@@ -40,7 +41,7 @@ impl Job {
 
     /// Its report, once it has ended with this code.
     pub async fn exits(mut self, code: i32) -> Value {
-        let end = std::time::Instant::now() + 5 * PATIENCE;
+        let end = std::time::Instant::now() + patience(5 * PATIENCE);
         while self.0.try_wait().unwrap().is_none() {
             assert!(std::time::Instant::now() < end, "the drill does not end");
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;

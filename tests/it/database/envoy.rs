@@ -9,19 +9,20 @@ use regent_core::spec::Mode;
 use regent_lab::databases::SERVICE;
 use regent_lab::ports;
 use regent_lab::process::Fault;
-use regent_lab::writer::{Access, Pace};
+use regent_lab::writer::Access;
 
 use super::load::Load;
-use super::rig::{Rig, TTL, turn};
+use super::rig::{Rig, turn};
+use super::timeouts::{pace, patience, profile, ttl};
 use crate::cluster::{REGENT, Scratch, until};
 
-/// Where `scripts/setup` puts it.
+/// Where `scripts/install/setup` puts it.
 pub fn program() -> PathBuf {
     let lib = concat!(env!("CARGO_MANIFEST_DIR"), "/target/tools/venv/lib");
-    let places = std::fs::read_dir(lib).expect("scripts/setup was run");
+    let places = std::fs::read_dir(lib).expect("scripts/install/setup was run");
     let envoy = |dir: std::fs::DirEntry| dir.path().join("site-packages/envoy/_bin/envoy");
     let found = places.flatten().map(envoy).find(|path| path.is_file());
-    found.expect("scripts/setup installs Envoy")
+    found.expect("scripts/install/setup installs Envoy")
 }
 
 /// An Envoy with a certificate of a router.
@@ -103,13 +104,13 @@ async fn envoy_follows_a_switchover_and_a_failover_and_cuts_old_sessions() {
     let first = rig.redundant().await;
     let envoy = Envoy::start(&rig);
     rig.access = envoy.access(&rig);
-    let ready = rig.access.writable_within(Pace::STEADY, 0, Duration::from_secs(20)).await;
+    let ready = rig.access.writable_within(pace(), 0, patience(Duration::from_secs(20))).await;
     assert_eq!(ready.unwrap().1, first);
     let load = Load::start(&rig).await;
     until("it acknowledges the epoch", async || router(&rig).is_some()).await;
     until("reads reach a standby", async || envoy.reads_of_a_standby(&rig)).await;
 
-    let (idle, at) = rig.access.writable(Pace::STEADY, 0).await.unwrap();
+    let (idle, at) = rig.access.writable(pace(), 0).await.unwrap();
     assert_eq!(at, first);
     let second = (first + 1) % 3;
     let name = rig.name(second).to_string();
@@ -126,7 +127,7 @@ async fn envoy_follows_a_switchover_and_a_failover_and_cuts_old_sessions() {
     until("reads reach a standby", async || envoy.reads_of_a_standby(&rig)).await;
 
     // A frozen host ends no session, and its agent says nothing: Envoy must end the sessions.
-    let (idle, at) = rig.access.writable(Pace::STEADY, 0).await.unwrap();
+    let (idle, at) = rig.access.writable(pace(), 0).await.unwrap();
     assert_eq!(at, second);
     let fault = Instant::now();
     regent_lab::databases::signal_host(&rig.cluster.lab, &rig.instances()[second], Fault::Freeze)
@@ -139,9 +140,9 @@ async fn envoy_follows_a_switchover_and_a_failover_and_cuts_old_sessions() {
     for node in &rig.cluster.lab.nodes {
         node.process.as_ref().unwrap().signal(Fault::Kill).unwrap();
     }
-    tokio::time::sleep(Duration::from_secs(5)).await;
+    tokio::time::sleep(ttl() + Duration::from_secs(2)).await;
     load.progress(100).await;
-    let (_, at) = rig.access.writable(Pace::STEADY, 0).await.unwrap();
+    let (_, at) = rig.access.writable(pace(), 0).await.unwrap();
     assert_eq!(at, third);
     assert!(envoy.reads_of_a_standby(&rig));
     assert_eq!(rig.heal().await, third);
@@ -162,7 +163,7 @@ async fn with_all_coordinators_gone_in_lease_mode_writes_stop_and_reads_go_on() 
     let port = databases.haproxy.unwrap().read.port;
     let reads = || envoy.reads_of_a_standby(&rig) && is_of_a_standby(&rig, port);
     for access in [&rig.access, &through_haproxy] {
-        let ready = access.writable_within(Pace::STEADY, 0, Duration::from_secs(20)).await;
+        let ready = access.writable_within(pace(), 0, patience(Duration::from_secs(20))).await;
         assert_eq!(ready.unwrap().1, first);
     }
     until("reads reach a standby", async || reads()).await;
@@ -173,12 +174,12 @@ async fn with_all_coordinators_gone_in_lease_mode_writes_stop_and_reads_go_on() 
     for node in &rig.cluster.lab.nodes {
         node.process.as_ref().unwrap().signal(Fault::Kill).unwrap();
     }
-    assert!(postmaster.wait_gone(2 * TTL).await, "PostgreSQL outlives its lease");
+    assert!(postmaster.wait_gone(2 * ttl()).await, "PostgreSQL outlives its lease");
     // This is longer than a standby waits for its upstream when a node can name another one.
     let (since, mut read) = (Instant::now(), Instant::now());
     while since.elapsed() < Duration::from_secs(6) {
         for access in [&rig.access, &through_haproxy] {
-            assert!(access.writable(Pace::STEADY, 0).await.is_err(), "somebody takes writes");
+            assert!(access.writable(pace(), 0).await.is_err(), "somebody takes writes");
         }
         // A check may come late on a busy machine: that is over with the next one.
         if reads() {
@@ -203,10 +204,12 @@ async fn the_envoy_of_a_lab_outlives_the_verb_that_made_it() {
         let verb = verb.unwrap();
         assert!(verb.status.success(), "{args:?}: {}", String::from_utf8_lossy(&verb.stderr));
     };
-    lab(&["up", "--haproxy", "off", "--envoy", program().to_str().unwrap()]);
+    let lease = format!("{}s", ttl().as_secs());
+    let up = ["up", "--ttl", &lease, "--profile", profile().as_str(), "--haproxy", "off"];
+    lab(&[&up[..], &["--envoy", program().to_str().unwrap()]].concat());
     let made = regent_lab::Lab::open(&dir).unwrap();
     let access = made.databases.unwrap().through_envoy().unwrap();
-    let reached = access.writable_within(Pace::STEADY, 0, Duration::from_secs(10)).await;
+    let reached = access.writable_within(pace(), 0, patience(Duration::from_secs(10))).await;
     lab(&["down"]);
     assert!(reached.is_ok(), "{:?}", reached.err());
 }

@@ -11,6 +11,7 @@ use regent_lab::writer::Access;
 use super::adopt::{Plain, give};
 use super::load::Load;
 use super::rig::Rig;
+use super::timeouts::patience_option;
 use crate::cluster::{REGENT, until, within};
 
 const LONG: Duration = Duration::from_secs(60);
@@ -328,10 +329,8 @@ async fn a_copy_spares_its_source_outlasts_its_losses_and_shows_the_loss_after_a
         })
         .await;
         vote(&rig, verb, asked.unwrap().id);
-        assert_eq!(
-            said(&rig, &["wait", "orders", "--within", if ends { "20s" } else { "1s" }]).0,
-            ends
-        );
+        let limit = if ends { patience_option(20) } else { "1s".to_owned() };
+        assert_eq!(said(&rig, &["wait", "orders", "--within", &limit]).0, ends);
     }
     let (old, load) = (rig.redundant().await, Load::start(&rig).await);
     assert!(said(&rig, &["switchover", "orders", "--reason", "test", "--wait"]).0);

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use regent_core::spec::Mode;
 use regent_lab::process::Fault;
-use regent_lab::writer::Pace;
 
 use super::load::Load;
 use super::rig::{Rig, bound};
+use super::timeouts::{pace, patience};
 use crate::cluster::until;
 
 /// A server started by hand with `pg_ctl`, as the owner of the directory; killed when dropped.
@@ -84,7 +84,7 @@ async fn started_by_hand(what: &str, mode: Mode) {
         until("PostgreSQL to try", async || by_hand.has_tried()).await;
         let taken = rig
             .access
-            .writable_within(Pace::STEADY, new, Duration::from_secs(1))
+            .writable_within(pace(), new, patience(Duration::from_secs(1)))
             .await
             .expect("the primary takes writes");
         assert_eq!(taken.1, new);
@@ -92,8 +92,8 @@ async fn started_by_hand(what: &str, mode: Mode) {
         let deadline = Instant::now() + Duration::from_secs(3);
         while Instant::now() < deadline && !rig.postgres(old).is_empty() {
             let insert = format!("INSERT INTO {} (id) VALUES (-1)", load.table.name());
-            if let Ok(session) = rig.access.writable_host(old, Pace::STEADY.connect).await {
-                let said = session.batch(&insert, Pace::STEADY.statement).await;
+            if let Ok(session) = rig.access.writable_host(old, pace().connect).await {
+                let said = session.batch(&insert, pace().statement).await;
                 assert!(said.is_err() || session.warnings() > 0, "{options:?}: it took a row");
             }
             tokio::time::sleep(Duration::from_millis(50)).await;

@@ -13,7 +13,8 @@ use regent_lab::process::Fault;
 use super::cut::{Side, can_cut, counted, granted, last_ack, network};
 use super::load::Load;
 use super::regions::{FAR, question};
-use super::rig::{Layout, Rig, TTL, bound};
+use super::rig::{Layout, Rig, bound};
+use super::timeouts::ttl;
 use crate::cluster::until;
 
 /// More than twice the lease of this lab, so that only certificates can carry a primary to its end.
@@ -72,7 +73,7 @@ async fn a_long_cut_loses_what_was_shown(rig: &mut Rig, restarts_agent: bool) {
     let (ledger, verdict) = side.end(rig).await;
     let last = last_ack(&ledger);
     assert!(last < granted(&operation) && last < fault + LIMIT);
-    assert!(restarts_agent || last > fault + 3 * TTL, "it held on for {:?} only", last - fault);
+    assert!(restarts_agent || last > fault + 3 * ttl(), "it held on for {:?} only", last - fault);
     let lost = ledger.attempts().iter().filter(|one| verdict.lost.contains(&one.id));
     let first = lost.map(|one| one.done).min().unwrap();
     assert!(last - first <= bound(&operation), "{:?} are lost: {operation:?}", last - first);
@@ -101,7 +102,7 @@ async fn a_region_that_is_cut_off_writes_on_until_its_hold_ends_and_not_after_th
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_any_node_writes_stop_at_the_limit_and_return_with_the_nodes() {
-    let (mut rig, limit) = (Rig::up("hold-alone", Mode::Quorum).await, 3 * TTL);
+    let (mut rig, limit) = (Rig::up("hold-alone", Mode::Quorum).await, 3 * ttl());
     let primary = rig.redundant().await;
     rig.declare(|policy| policy.placement.hold_limit_ms = limit.as_millis() as u64).await;
     let load = Load::start(&rig).await;
@@ -110,7 +111,7 @@ async fn without_any_node_writes_stop_at_the_limit_and_return_with_the_nodes() {
     let fault = Instant::now();
     until("the end of the hold", async || rig.postgres(primary).is_empty()).await;
     let held = last_ack(&load.writer.ledger()) - fault;
-    assert!(2 * TTL < held && held < limit, "{held:?}");
+    assert!(2 * ttl() < held && held < limit, "{held:?}");
     rig.heal().await;
     load.progress(100).await;
     load.all_kept(&rig).await;

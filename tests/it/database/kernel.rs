@@ -9,7 +9,8 @@ use regent_lab::process::{Fault, Process};
 use regent_lab::writer::Fate;
 
 use super::load::Load;
-use super::rig::{Rig, TTL, bound};
+use super::rig::{Rig, bound};
+use super::timeouts::ttl;
 
 /// The fencer hides its program, so a process counts unless it shows another one.
 fn may_run_regent(process: &Process) -> bool {
@@ -45,12 +46,12 @@ async fn in_lease_mode_backends_that_nobody_guards_end_before_another_can_be_pri
     eprintln!("its backends acknowledged for {went_on:?}, the next primary after {next:?}");
     // Otherwise this test shows nothing.
     assert!(went_on > Duration::from_secs(1), "{went_on:?}");
-    assert!(went_on < TTL && went_on < next, "it acknowledged though its lease was over");
+    assert!(went_on < ttl() && went_on < next, "it acknowledged though its lease was over");
     load.progress(100).await;
 
     assert_eq!(rig.heal().await, first.host);
     assert!(rig.seen(old).await.is_standby());
     let operation = rig.finished().await;
     assert_eq!(operation.out, "its armed lease lapsed", "{operation:?}");
-    load.kept_within(&rig, bound(&operation), fault + TTL).await;
+    load.kept_within(&rig, bound(&operation), fault + ttl()).await;
 }

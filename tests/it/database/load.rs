@@ -3,9 +3,10 @@
 use std::time::{Duration, Instant};
 
 use regent_lab::writer::ledger::Attempt;
-use regent_lab::writer::{Fate, Ledger, Pace, Table, Verdict, Writer, verify};
+use regent_lab::writer::{Fate, Ledger, Table, Verdict, Writer, verify};
 
 use super::rig::Rig;
+use super::timeouts::pace;
 use crate::cluster::{PATIENCE, until};
 
 /// Two hosts that acknowledge rows in turn so close to each other are two primaries.
@@ -24,7 +25,7 @@ impl Load {
     pub async fn start(rig: &Rig) -> Self {
         let table = Table::fresh("it");
         table.create(&rig.access, PATIENCE).await.unwrap();
-        let writer = Writer::start(rig.access.clone(), table.clone(), Pace::STEADY);
+        let writer = Writer::start(rig.access.clone(), table.clone(), pace());
         let load = Self { writer, table };
         load.progress(WARM).await;
         load

@@ -2,7 +2,8 @@
 //! pid, and runs an application that writes all the while and knows what it was promised.
 //!
 //! - [`rig`]: the lab of one test. [`load`]: its application. [`hand`]: what people do by hand.
-//!   [`pulse`]: how long the machine stood still. [`dba`]: a superuser's login.
+//!   [`timeouts`]: short or relaxed. [`pulse`]: how long the machine stood still. [`dba`]: a superuser's
+//!   login.
 //! - [`health`]: slow logins, a service's own check, and a host that shuts down.
 //! - [`death`]: processes end, also several at once. [`freeze`]: processes are frozen. [`handover`]: an
 //!   operator asks for a switchover. [`blind`]: the coordinators are gone. [`alone`]: the agent is gone.
@@ -88,6 +89,7 @@ mod stalled;
 mod strange;
 mod streams;
 mod tamper;
+pub mod timeouts;
 mod tutorial;
 mod upkeep;
 mod verify;

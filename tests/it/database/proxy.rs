@@ -12,6 +12,7 @@ use tokio::task::JoinHandle;
 
 use super::load::Load;
 use super::rig::Rig;
+use super::timeouts::{pace, patience};
 use crate::cluster::until;
 
 /// Fresh connections to the write port, one after the other: which instances they reached.
@@ -64,7 +65,8 @@ async fn a_haproxy_that_died_is_shown_dead_and_is_healed_with_the_lab() {
     let healed = rig.cluster.lab.databases.clone().unwrap();
     assert_ne!(healed.haproxy.as_ref().unwrap().process, Some(process));
     let access = healed.through_haproxy().unwrap();
-    let (_, at) = access.writable_within(Pace::STEADY, 0, Duration::from_secs(5)).await.unwrap();
+    let (_, at) =
+        access.writable_within(pace(), 0, patience(Duration::from_secs(5))).await.unwrap();
     assert_eq!(at, primary);
 }
 
@@ -84,7 +86,7 @@ mod basic {
         until("the visitor's first session", async || reached.load(Ordering::Relaxed)).await;
 
         // A frozen host ends no session by itself: that is HAProxy's part.
-        let (idle, at) = rig.access.writable(Pace::STEADY, 0).await.unwrap();
+        let (idle, at) = rig.access.writable(pace(), 0).await.unwrap();
         assert_eq!(at, first);
         let fault = Instant::now();
         assert!(signal_host(&rig.cluster.lab, &rig.instances()[first], Fault::Freeze).unwrap() > 0);

@@ -9,7 +9,8 @@ use regent_lab::network::Cut;
 
 use super::cut::{can_cut, last_ack, network};
 use super::load::Load;
-use super::rig::{Rig, TTL};
+use super::rig::Rig;
+use super::timeouts::ttl;
 use super::witnesses::holds;
 use crate::cluster::{PATIENCE, REGENT, until, within};
 
@@ -83,7 +84,7 @@ async fn a_removed_primary_that_holds_is_replaced_only_after_it_has_stopped_and_
     assert!(screen.contains("no bound is known"), "{screen}");
     rig.cluster.json(&["approve", "orders", &asked.to_string(), "--reason", "off"]);
     assert_ne!(load.resumed(fault, Some(old)).await.host, old);
-    load.kept_within(&rig, TTL, fault).await;
+    load.kept_within(&rig, ttl(), fault).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -95,7 +96,7 @@ async fn a_stopped_standby_that_returns_under_the_fence_does_not_pass_for_the_ne
     let load = Load::start(&rig).await;
     rig.kill_host(behind);
     let stopped = Instant::now();
-    let is_past_the_bound = async || last_ack(&load.writer.ledger()) > stopped + 2 * TTL;
+    let is_past_the_bound = async || last_ack(&load.writer.ledger()) > stopped + 2 * ttl();
     until("rows that only one standby has", is_past_the_bound).await;
 
     kill_coordinators(&rig).await;
@@ -117,5 +118,5 @@ async fn a_stopped_standby_that_returns_under_the_fence_does_not_pass_for_the_ne
     let second = next_request(&rig, Some(first)).await;
     rig.cluster.json(&["approve", "orders", &second.to_string(), "--reason", "off"]);
     assert_eq!(load.resumed(fault, Some(old)).await.host, ahead);
-    load.kept_within(&rig, TTL, fault).await;
+    load.kept_within(&rig, ttl(), fault).await;
 }

@@ -1,17 +1,16 @@
 //! Regent lets go of a service: its instances go on as ordinary PostgreSQL, with one primary.
 
 use std::process::Command;
-use std::time::Duration;
 
 use regent_core::spec::Mode;
-use regent_lab::databases::{Front, Ground, SERVICE, Wanted, signal_agent};
+use regent_lab::databases::{SERVICE, signal_agent};
 use regent_lab::process::Fault;
 
 use super::adopt::Plain;
 use super::load::Load;
-use super::rig::{Rig, TTL};
+use super::rig::Rig;
 use super::upkeep::{apply, until_all_await_restart, well};
-use crate::cluster::{REGENT, until};
+use crate::cluster::{PATIENCE, REGENT, until};
 
 /// `regent agent release` of one instance: what it said, and whether it did it.
 pub(super) fn release(rig: &Rig, at: usize, words: &[&str]) -> (serde_json::Value, bool) {
@@ -29,19 +28,8 @@ pub(super) fn release(rig: &Rig, at: usize, words: &[&str]) -> (serde_json::Valu
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_released_service_goes_on_as_ordinary_servers_with_one_primary_and_every_row() {
-    let rig = Rig::up("release", Mode::Quorum).await;
-    let wanted = Wanted {
-        engine: Default::default(),
-        instances: 3.into(),
-        mode: Mode::Quorum,
-        ttl: TTL,
-        haproxy: Front::Off,
-        envoy: None,
-        keep: false,
-        sites: false,
-        cutovers: Default::default(),
-    };
-    let ground = Ground::survey(&wanted).unwrap();
+    let (mut rig, ground) = Rig::laid_out("release", Mode::Quorum).await;
+    rig.start(&ground).await;
     rig.redundant().await;
     // A standby does not start with fewer connections than its primary had.
     well(
@@ -90,7 +78,7 @@ async fn a_released_service_goes_on_as_ordinary_servers_with_one_primary_and_eve
         plain[*at].start();
     }
     load.progress(100).await;
-    let session = rig.access.writable_host(primary, Duration::from_secs(5)).await.unwrap();
+    let session = rig.access.writable_host(primary, PATIENCE).await.unwrap();
     let in_force =
         session.client().query_one("SELECT current_setting('work_mem')", &[]).await.unwrap();
     assert_eq!(in_force.get::<_, &str>(0), "7MB");

@@ -8,7 +8,8 @@ use regent_lab::databases::SERVICE;
 use regent_lab::process::Fault;
 
 use super::load::Load;
-use super::rig::{Rig, TTL};
+use super::rig::Rig;
+use super::timeouts::ttl;
 use crate::cluster::{PATIENCE, until, within};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -67,7 +68,7 @@ async fn resting_standbys_keep_their_sessions_after_a_switchover_and_beside_a_fr
     let primary = rig.redundant().await;
     rig.resting().await;
     let before = expiries(&rig);
-    tokio::time::sleep(2 * TTL).await;
+    tokio::time::sleep(2 * ttl()).await;
     assert_eq!(expiries(&rig), before, "the former primary's session has named a grant");
 
     // Each agent speaks to the node of its zone. One of the standbys' nodes leads, and the other one follows.
@@ -76,9 +77,9 @@ async fn resting_standbys_keep_their_sessions_after_a_switchover_and_beside_a_fr
     for (leader, frozen) in [(one, other), (other, one), (one, one)] {
         admin.transfer_leader(Some(NodeId(leader))).await.unwrap();
         rig.resting().await;
-        tokio::time::sleep(TTL).await;
+        tokio::time::sleep(ttl()).await;
         rig.cluster.signal(frozen, Fault::Freeze);
-        tokio::time::sleep(2 * TTL).await;
+        tokio::time::sleep(2 * ttl()).await;
         assert_eq!(expiries(&rig), before, "node {leader} leads, and node {frozen} is frozen");
         assert_eq!(rig.heal().await, primary);
     }
@@ -94,11 +95,11 @@ async fn a_resting_standby_is_live_between_its_renewals_and_a_dead_one_is_not() 
         async |rig: &Rig| rig.role().await.instances.iter().filter(|it| it.live).count();
     rig.resting().await;
     let begun = Instant::now();
-    while begun.elapsed() < 4 * TTL {
+    while begun.elapsed() < 4 * ttl() {
         let out = rig.cluster.verb(&words);
         assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
         assert_eq!(live_count(&rig).await, 3);
-        tokio::time::sleep(TTL / 6).await;
+        tokio::time::sleep(ttl() / 6).await;
     }
     rig.kill_host(standby);
     until("a standby that is not live", async || live_count(&rig).await == 2).await;
@@ -112,7 +113,7 @@ async fn nodes_that_stood_still_together_expire_no_session_of_a_living_agent() {
     rig.resting().await;
     let before = expiries(&rig);
     (1..=3).for_each(|node| rig.cluster.signal(node, Fault::Freeze));
-    tokio::time::sleep(TTL * 3 / 2).await;
+    tokio::time::sleep(ttl() * 3 / 2).await;
     assert_eq!(rig.heal().await, primary);
     rig.resting().await;
     assert_eq!(expiries(&rig), before);

@@ -1,6 +1,7 @@
 //! A lab with databases for one test; ended with everything of it when dropped, also on a panic.
 
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use regent_core::command::Expect;
@@ -18,20 +19,21 @@ use regent_rpc::client::Client;
 use regent_rpc::convert::common::Freshness;
 use regent_rpc::convert::topology::spec_in;
 use regent_rpc::pb::v1;
-use regent_template::Template;
+use regent_test_support::Template;
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::pulse::Pulse;
+use super::timeouts::{self, patience, ttl};
 use crate::cluster::{Cluster, PATIENCE, REGENT, Scratch, until};
 
-/// The primary's lease in all these labs: what bounds every wait for a lapse.
-pub const TTL: Duration = Duration::from_secs(3);
+/// The profile `wan` does not allow the default lease.
+const LEAST_TTL_OVER_REGIONS: Duration = Duration::from_secs(6);
 
 /// The application's password. It is fixed, because the template has its verifier.
 const PASSWORD: &str = "x7kq2m9vb4tn8rw3cj5hd6fp";
 
-/// Two labs at once keep two cores so busy that a deadline of the protocol passes without a fault. This
-/// lock is for `cargo test`. nextest gives each test a process, and has its rule in `.config/nextest.toml`.
+/// Two labs at once keep two cores so busy that a short timeout passes without a fault. This lock is for
+/// `cargo test`. nextest gives each test a process, and has its rule in `.config/nextest.toml`.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::const_new(());
 
 /// The turn of a test that makes its lab by itself.
@@ -64,15 +66,75 @@ pub struct Rig {
     _turn: MutexGuard<'static, ()>,
 }
 
-fn plan(scratch: &Scratch, network: bool) -> Plan {
-    Plan {
-        dir: scratch.path().join("lab"),
-        binary: REGENT.into(),
-        nodes: 3,
-        profile: Profile::Lan,
-        network,
-        ..Plan::default()
+/// What a lab consists of. Each constructor of [`Rig`] changes a few fields of [`Blueprint::usual`].
+struct Blueprint {
+    plan: Plan,
+    wanted: Wanted,
+    /// The programs of another PostgreSQL than the default one.
+    programs: Option<PathBuf>,
+}
+
+impl Blueprint {
+    /// Three nodes and three instances on loopback.
+    fn usual(mode: Mode) -> Self {
+        let plan = Plan {
+            binary: REGENT.into(),
+            nodes: 3,
+            profile: timeouts::profile(),
+            ..Plan::default()
+        };
+        let wanted = Wanted {
+            engine: Default::default(),
+            instances: 3.into(),
+            mode,
+            ttl: ttl(),
+            haproxy: Front::Off,
+            envoy: None,
+            keep: false,
+            sites: false,
+            cutovers: Default::default(),
+        };
+        Self { plan, wanted, programs: None }
     }
+
+    /// Starts the nodes and declares the services. No instance has data or an agent yet.
+    async fn lay_out(self, what: &str) -> (Rig, Ground) {
+        let (turn, scratch) = (turn().await, Scratch::new(what));
+        let mut ground = Ground::survey(&self.wanted).unwrap();
+        ground.bin_dir = self.programs.unwrap_or(ground.bin_dir);
+        let plan = Plan { dir: scratch.path().join("lab"), ..self.plan };
+        let (mut lab, _) = regent_lab::up(&plan).await.unwrap();
+        if let Err(error) = lay_out(&mut lab, &self.wanted, &ground, &|_| {}).await {
+            let _ = regent_lab::down(&lab.dir).await;
+            panic!("lay out: {error}");
+        }
+        lab.databases.as_mut().unwrap().password = PASSWORD.to_owned();
+        lab.save().unwrap();
+        let rig = Rig::of(lab, scratch, turn);
+        if timeouts::is_relaxed() {
+            for service in rig.services() {
+                let service = ServiceName::parse(service).unwrap();
+                rig.redeclare(&service, |spec| timeouts::relax(&mut spec.policy)).await;
+            }
+        }
+        (rig, ground)
+    }
+
+    async fn up(self, what: &str) -> Rig {
+        let (mut rig, ground) = self.lay_out(what).await;
+        rig.start(&ground).await;
+        rig
+    }
+}
+
+/// How a lab with two sites differs from the usual one.
+#[derive(Clone, Copy)]
+pub enum Sites {
+    OnLoopback,
+    /// Each node and instance is on a machine of its own, whose links can be cut.
+    OnNetwork,
+    /// The lease lasts 20 s, because the test itself keeps the machine busy.
+    WithLongLease,
 }
 
 /// What an operation in lease mode says that it loses at most.
@@ -83,136 +145,86 @@ pub fn bound(operation: &v1::Operation) -> Duration {
 impl Rig {
     /// Three nodes, three instances: one open primary from which both others stream.
     pub async fn up(what: &str, mode: Mode) -> Self {
-        Self::make(what, mode, false, Front::Off).await
+        Blueprint::usual(mode).up(what).await
     }
 
     /// The same, each on a machine of its own whose links can be cut.
     pub async fn up_on_network(what: &str, mode: Mode) -> Self {
-        Self::make(what, mode, true, Front::Off).await
+        let mut lab = Blueprint::usual(mode);
+        lab.plan.network = true;
+        lab.up(what).await
+    }
+
+    /// As [`Rig::up`], with HAProxy in front.
+    pub async fn up_behind_haproxy(what: &str, mode: Mode) -> Self {
+        let mut lab = Blueprint::usual(mode);
+        lab.wanted.haproxy = Front::Require;
+        lab.up(what).await
+    }
+
+    /// As [`Rig::up`], all started from the file `binary`, which the test may replace.
+    pub async fn up_from(what: &str, binary: &Path, mode: Mode) -> Self {
+        let (mut rig, ground) = Self::laid_out_from(what, binary, mode).await;
+        rig.start(&ground).await;
+        rig
     }
 
     /// Nodes and instances in several regions, of which `eu` and `us` are 40 ms apart.
     pub async fn up_over_regions(what: &str, layout: Layout) -> Self {
-        let turn = turn().await;
-        let scratch = Scratch::new(what);
+        let mut lab = Blueprint::usual(Mode::Quorum);
         let Counts { total: nodes, regions } = layout.nodes.parse::<Counts>().unwrap();
         let between = ("eu".to_owned(), "us".to_owned());
         let delays = vec![Delay { between, one_way: Duration::from_millis(40) }];
-        let plan = Plan { nodes, regions, delays, profile: Profile::Wan, ..plan(&scratch, true) };
-        let wanted = Wanted {
-            engine: Default::default(),
-            instances: layout.instances.parse().unwrap(),
-            mode: Mode::Quorum,
-            ttl: 2 * TTL,
-            haproxy: Front::Off,
-            envoy: None,
-            keep: false,
-            sites: false,
-            cutovers: Default::default(),
-        };
-        let (lab, _) = regent_lab::up_with(&plan, &wanted, &|_| {})
-            .await
-            .unwrap_or_else(|error| panic!("lab up: {error}"));
-        Self::of(lab, scratch, turn)
+        lab.plan =
+            Plan { nodes, regions, delays, profile: Profile::Wan, network: true, ..lab.plan };
+        lab.wanted.instances = layout.instances.parse().unwrap();
+        lab.wanted.ttl = ttl().max(LEAST_TTL_OVER_REGIONS);
+        lab.up(what).await
     }
 
-    /// Two services of three instances each, on the PostgreSQL in `programs`. `more` are further options of
-    /// `regent lab up`.
-    pub async fn up_with_sites(what: &str, programs: &str, more: &[&str]) -> Self {
-        let (turn, scratch) = (turn().await, Scratch::new(what));
-        let (mut up, dir) = (std::process::Command::new(REGENT), scratch.path().join("lab"));
-        up.args(["lab", "up", "--sites", "--instances", "eu:3,us:3", "--dir"]).arg(&dir).args(more);
-        let out = up.env("REGENT_POSTGRES_BIN", programs).output().unwrap();
-        assert!(out.status.success(), "lab up: {}", String::from_utf8_lossy(&out.stderr));
-        Self::of(Lab::open(&dir).unwrap(), scratch, turn)
-    }
-
-    /// The same on one machine, with HAProxy in front.
-    pub async fn up_behind_haproxy(what: &str, mode: Mode) -> Self {
-        Self::make(what, mode, false, Front::Require).await
-    }
-
-    /// The same, all started from the file `binary`, which the test may replace.
-    pub async fn up_from(what: &str, binary: &Path, mode: Mode) -> Self {
-        let turn = turn().await;
-        let scratch = Scratch::new(what);
-        let plan = Plan { binary: binary.into(), ..plan(&scratch, false) };
-        let wanted = Wanted {
-            engine: Default::default(),
-            instances: 3.into(),
-            mode,
-            ttl: TTL,
-            haproxy: Front::Off,
-            envoy: None,
-            keep: false,
-            sites: false,
-            cutovers: Default::default(),
-        };
-        let (lab, _) = regent_lab::up_with(&plan, &wanted, &|_| {})
-            .await
-            .unwrap_or_else(|error| panic!("lab up: {error}"));
-        Self::of(lab, scratch, turn)
-    }
-
-    async fn make(what: &str, mode: Mode, network: bool, haproxy: Front) -> Self {
-        let (mut rig, ground) = Self::lay(what, REGENT.as_ref(), mode, (network, haproxy)).await;
-        rig.start(&ground).await;
-        rig
+    /// Two services of three instances each, on the PostgreSQL in `programs`.
+    pub async fn up_with_sites(what: &str, programs: &str, sites: Sites) -> Self {
+        let mut lab = Blueprint::usual(Mode::Quorum);
+        lab.programs = Some(programs.into());
+        lab.wanted.instances = "eu:3,us:3".parse().unwrap();
+        lab.wanted.sites = true;
+        match sites {
+            Sites::OnLoopback => {}
+            Sites::OnNetwork => lab.plan.network = true,
+            Sites::WithLongLease => lab.wanted.ttl = Duration::from_secs(20),
+        }
+        lab.up(what).await
     }
 
     /// Three nodes and a declared service of three instances, of which none has data, nor an agent
     /// that runs: [`Rig::start`] starts those.
     pub async fn laid_out(what: &str, mode: Mode) -> (Self, Ground) {
-        Self::laid_out_from(what, REGENT.as_ref(), mode).await
+        Blueprint::usual(mode).lay_out(what).await
     }
 
     /// The same, from the file `binary`, which the test may replace.
     pub async fn laid_out_from(what: &str, binary: &Path, mode: Mode) -> (Self, Ground) {
-        Self::lay(what, binary, mode, (false, Front::Off)).await
+        let mut lab = Blueprint::usual(mode);
+        lab.plan.binary = binary.into();
+        lab.lay_out(what).await
     }
 
-    async fn lay(
-        what: &str,
-        binary: &Path,
-        mode: Mode,
-        (network, haproxy): (bool, Front),
-    ) -> (Self, Ground) {
-        let turn = turn().await;
-        let scratch = Scratch::new(what);
-        let wanted = Wanted {
-            engine: Default::default(),
-            instances: 3.into(),
-            mode,
-            ttl: TTL,
-            haproxy,
-            envoy: None,
-            keep: false,
-            sites: false,
-            cutovers: Default::default(),
-        };
-        let ground = Ground::survey(&wanted).unwrap();
-        let plan = Plan { binary: binary.into(), ..plan(&scratch, network) };
-        let (mut lab, _) = regent_lab::up(&plan).await.unwrap();
-        if let Err(error) = lay_out(&mut lab, &wanted, &ground, &|_| {}).await {
-            let _ = regent_lab::down(&lab.dir).await;
-            panic!("lay out: {error}");
-        }
-        lab.databases.as_mut().unwrap().password = PASSWORD.to_owned();
-        lab.save().unwrap();
-        (Self::of(lab, scratch, turn), ground)
-    }
-
-    /// Gives the first instance a copy of the template, starts the agents, and waits for the standbys.
+    /// Gives the first instance of each service its data, starts the agents, and waits for the standbys.
     pub async fn start(&mut self, ground: &Ground) {
-        let template = Template {
-            store: Path::new(env!("CARGO_TARGET_TMPDIR")),
-            name: "lab",
-            maker: Path::new(REGENT),
-            postgres: &ground.bin_dir,
-        };
         let first = &self.instances()[0];
         let init = async || make_first_data(&self.cluster.lab, &|_| {}).await.unwrap();
-        template.copy_or(&[first.data_dir(), first.passfile()], init).await.unwrap();
+        // The template is the data of a single service, as this build of Regent makes it.
+        if first.site.is_some() || self.cluster.lab.binary != Path::new(REGENT) {
+            init().await;
+        } else {
+            let template = Template {
+                store: Path::new(env!("CARGO_TARGET_TMPDIR")),
+                name: "lab",
+                maker: Path::new(REGENT),
+                postgres: &ground.bin_dir,
+            };
+            template.copy_or(&[first.data_dir(), first.passfile()], init).await.unwrap();
+        }
         let begun = begin(&mut self.cluster.lab, ground, &|_| {}).await;
         begun.unwrap_or_else(|error| panic!("lab up: {error}"));
     }
@@ -228,6 +240,11 @@ impl Rig {
 
     pub fn service() -> ServiceName {
         ServiceName::parse(SERVICE).unwrap()
+    }
+
+    /// The names of the lab's services: one, or those of its two sites.
+    fn services(&self) -> BTreeSet<&str> {
+        self.instances().iter().map(|one| one.site.as_deref().unwrap_or(SERVICE)).collect()
     }
 
     pub fn dir(&self) -> &Path {
@@ -248,7 +265,7 @@ impl Rig {
 
     /// Waits until one is primary and the others stream from it; which one that is.
     pub async fn redundant(&self) -> usize {
-        let seen = wait_redundant(&self.cluster.lab, REDUNDANT, &|_| {})
+        let seen = wait_redundant(&self.cluster.lab, patience(REDUNDANT), &|_| {})
             .await
             .unwrap_or_else(|error| panic!("not redundant: {error}"));
         self.at(&seen.primary().unwrap().id)
@@ -346,6 +363,7 @@ impl Rig {
 
     /// Waits until all agents rest, as they do before most real faults.
     pub async fn resting(&self) {
+        assert!(!timeouts::is_relaxed(), "list this lab as timed in .config/nextest.toml");
         let rest_ms = |it: v1::InstanceView| Some(it.fact?.observation?.rest_ms);
         until("the agents to rest", async || {
             let Ok(told) = self.operator.explain(&Self::service()).await else { return false };
@@ -361,8 +379,11 @@ impl Rig {
 
     /// Declares the service otherwise, and waits for nothing.
     pub async fn declare_all(&self, change: impl FnOnce(&mut ServiceSpec)) {
-        let read = Freshness::Linearizable;
-        let shown = self.operator.get_service(&Self::service(), read).await.unwrap();
+        self.redeclare(&Self::service(), change).await;
+    }
+
+    async fn redeclare(&self, service: &ServiceName, change: impl FnOnce(&mut ServiceSpec)) {
+        let shown = self.operator.get_service(service, Freshness::Linearizable).await.unwrap();
         let mut spec = spec_in(shown.service.unwrap().spec.unwrap()).unwrap();
         change(&mut spec);
         self.operator.apply_service(&spec, Expect::Any, false).await.unwrap();
@@ -389,8 +410,7 @@ impl Rig {
             let from = lines.len().saturating_sub(25);
             eprintln!("--- agent of {} ---\n{}", instance.id, lines[from..].join("\n"));
         }
-        let sites = self.instances().iter().map(|one| one.site.as_deref().unwrap_or(SERVICE));
-        let services = std::collections::BTreeSet::from_iter(sites).into_iter();
+        let services = self.services().into_iter();
         for args in services.flat_map(|it| [vec!["operations", "show", it], vec!["explain", it]]) {
             let out = self.cluster.verb(&args);
             let (said, why) = (&out.stdout, &out.stderr);

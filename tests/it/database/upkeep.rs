@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use super::load::Load;
 use super::rig::Rig;
+use super::timeouts::policy_lines;
 use crate::cluster::until;
 
 const SOON: Duration = Duration::from_secs(2);
@@ -21,10 +22,10 @@ async fn file(rig: &Rig, postgresql: &str, marks: &[(&str, &str)]) -> String {
     let shown = rig.cluster.json(&["services", "show", SERVICE])["service"].clone();
     let policy = &shown["policy"];
     let mut text = format!("name = {SERVICE:?}\n[policy]\n");
-    for key in ["mode", "ttl_ms", "failover_cooldown_ms", "survive"] {
+    for key in ["mode", "failover_cooldown_ms", "survive"] {
         text += &format!("{key} = {}\n", policy[key]);
     }
-    text += &format!("{postgresql}\n");
+    text += &format!("{}{postgresql}\n", policy_lines());
     for instance in shown["instances"].as_array().unwrap() {
         let place = &instance["locality"];
         text += &format!(

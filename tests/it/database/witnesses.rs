@@ -13,7 +13,8 @@ use regent_rpc::pb::v1;
 
 use super::cut::{Side, can_cut, cut, granted, last_ack, network};
 use super::load::Load;
-use super::rig::{Rig, TTL, bound};
+use super::rig::{Rig, bound};
+use super::timeouts::ttl;
 use crate::cluster::{PATIENCE, until, within};
 
 pub fn knob(name: &str, usual: u64) -> u64 {
@@ -67,11 +68,11 @@ async fn without_any_node_no_write_fails_until_a_witness_is_lost_too() {
 
     // The nodes could promote a standby that the primary does not hear.
     holds(&rig, 2).await;
-    writes_without_nodes(&rig, &load, TTL).await;
+    writes_without_nodes(&rig, &load, ttl()).await;
     rig.kill_host((primary + 1) % 3);
     let fault = Instant::now();
     until("the end of the hold", async || rig.postgres(primary).is_empty()).await;
-    assert!(last_ack(&load.writer.ledger()) < fault + TTL);
+    assert!(last_ack(&load.writer.ledger()) < fault + ttl());
     assert!(rig.log(primary).contains(&format!("witnesses=\"{}\"", rig.name((primary + 1) % 3))));
     rig.heal().await;
     load.progress(100).await;
@@ -85,7 +86,7 @@ async fn a_primary_holds_beside_a_dead_standby_and_without_any_heir() {
     let load = Load::start(&rig).await;
     rig.kill_host((primary + 1) % 3);
     holds(&rig, 1).await;
-    writes_without_nodes(&rig, &load, 2 * TTL).await;
+    writes_without_nodes(&rig, &load, 2 * ttl()).await;
     assert_eq!(rig.heal().await, primary);
 
     let name = rig.name(primary);
@@ -96,7 +97,7 @@ async fn a_primary_holds_beside_a_dead_standby_and_without_any_heir() {
     .await;
     holds(&rig, 0).await;
     (1..3).for_each(|step| rig.kill_host((primary + step) % 3));
-    writes_without_nodes(&rig, &load, 2 * TTL).await;
+    writes_without_nodes(&rig, &load, 2 * ttl()).await;
     assert_eq!(rig.heal().await, primary);
     assert!(load.writer.ledger().errors().is_empty(), "{:?}", load.writer.ledger().errors());
 
@@ -125,7 +126,7 @@ async fn a_primary_that_is_cut_off_alone_or_with_one_standby_ends_before_the_gra
         let nodes = Vec::from_iter((1..=3).map(|id| format!("node-{id}")));
         if holds_first {
             (1..=3).for_each(|node| rig.cluster.signal(node, Fault::Freeze));
-            let end = Instant::now() + 2 * TTL;
+            let end = Instant::now() + 2 * ttl();
             until("a hold", async || last_ack(&load.writer.ledger()) >= end).await;
         }
         let fault = Instant::now();
@@ -137,7 +138,7 @@ async fn a_primary_that_is_cut_off_alone_or_with_one_standby_ends_before_the_gra
             cut(&rig, &own, &[]);
         }
         (1..=3).for_each(|node| rig.cluster.signal(node, Fault::Thaw));
-        let first = load.resumed(fault + TTL / 3, Some(old)).await;
+        let first = load.resumed(fault + ttl() / 3, Some(old)).await;
         assert_eq!(rig.heal().await, first.host);
 
         let operation = rig.finished().await;
@@ -146,7 +147,7 @@ async fn a_primary_that_is_cut_off_alone_or_with_one_standby_ends_before_the_gra
         let lost = span_of(&ledger, &verdict.lost);
         println!("{lost:?} are lost, of at most {:?}", bound(&operation));
         assert!(!verdict.lost.is_empty() && lost <= bound(&operation), "{lost:?}: {operation:?}");
-        load.kept_within(&rig, bound(&operation), fault + 2 * TTL).await;
+        load.kept_within(&rig, bound(&operation), fault + 2 * ttl()).await;
     }
 }
 
@@ -164,7 +165,7 @@ async fn failover(rig: &mut Rig, policy: CoordinatorLoss, is_silent: bool) -> Du
     load.resumed(fault, Some(old)).await;
     rig.heal().await;
     let operation = rig.finished().await;
-    load.kept_within(rig, bound(&operation), fault + TTL).await;
+    load.kept_within(rig, bound(&operation), fault + ttl()).await;
     let at_ms = |phase| operation.history.iter().find(|it| it.phase == phase).unwrap().at_ms;
     granted(&operation) - fault + Duration::from_millis(at_ms("repair") - at_ms("promote"))
 }
@@ -188,6 +189,6 @@ async fn a_hold_costs_a_failover_little_time() {
         println!("silent: {is_silent}; stop: {:?}; hold: {:?}", times[0], times[1]);
         // A wait for the witness that began only with the lapse would cost a whole ttl.
         let [stop, hold] = times.map(|it| it[it.len() / 2]);
-        assert!(hold < stop + TTL / 2, "{hold:?} against {stop:?}");
+        assert!(hold < stop + ttl() / 2, "{hold:?} against {stop:?}");
     }
 }

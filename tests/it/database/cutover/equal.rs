@@ -7,6 +7,7 @@ use regent_core::spec::Mode;
 use super::site::{Site, ask, refused, well};
 use super::upgrades::{is_tidy, up};
 use crate::cluster::within;
+use crate::database::timeouts::patience;
 use crate::database::verify::{CHURN, Churn, ODD_KEYS, ODD_ROWS};
 
 /// Objects that versions print or store differently, and event triggers that refuse or record each statement.
@@ -18,7 +19,7 @@ pub(super) async fn begin(site: &Site, primary: usize, to: &str) -> (std::path::
     well(&site.database("upgrade", &format!("--to {to} --yes --reason newer --no-wait")));
     let follows =
         "SELECT count(*) FROM pg_stat_replication WHERE application_name = 'regent_upgrade'";
-    let deadline = std::time::Instant::now() + Duration::from_secs(90);
+    let deadline = std::time::Instant::now() + patience(Duration::from_secs(90));
     while site.sql(primary, follows).await == "0" {
         assert!(std::time::Instant::now() < deadline, "{}", site.cutover());
     }

@@ -11,7 +11,7 @@ use super::site::{Site, said, well};
 const ROWS: &str = "SELECT coalesce(string_agg(n::text, ',' ORDER BY n), '') FROM t";
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Step {
+enum Step {
     Switchover,
     Failover,
     Backup,
@@ -99,19 +99,16 @@ impl Life {
 #[tokio::test(flavor = "multi_thread")]
 async fn after_ten_drawn_steps_the_end_and_each_moment_have_the_rows_of_the_ledger() {
     use Step::*;
-    let steps =
-        [Switchover, Switchover, Failover, Failover, Backup, Restore, Restore, Restore, Back, Back];
-    takes_in_drawn_order(Site::up("ledger", Mode::Quorum, |text, _| text).await, &steps).await;
-}
-
-pub(super) async fn takes_in_drawn_order(site: Site, steps: &[Step]) {
+    let mut steps = vec![
+        Switchover, Switchover, Failover, Failover, Backup, Restore, Restore, Restore, Back, Back,
+    ];
+    let site = Site::up("ledger", Mode::Quorum, |text, _| text).await;
     let seed = std::env::var("REGENT_SEED").map_or(1, |it| it.parse().unwrap());
     let first = site.rig.redundant().await;
     site.sql(first, "CREATE TABLE t (n int)").await;
     well(&site.backup(first, &[]));
     let mut life = Life { site, seed, rows: Vec::new(), kept: None, ledger: Vec::new() };
     life.write().await;
-    let mut steps = steps.to_vec();
     while !steps.is_empty() {
         let index = life.draw(steps.len());
         let step = steps.swap_remove(index);

@@ -8,6 +8,7 @@ use regent_lab::databases::SERVICE;
 
 use super::site::{Site, ask, give, said, well};
 use crate::cluster::{REGENT, until};
+use crate::database::timeouts::policy_lines;
 
 /// A drop ends its agent.
 pub struct NewService {
@@ -68,8 +69,9 @@ impl Site {
                 .output()
                 .unwrap(),
         );
+        let timeouts = policy_lines();
         let service = format!(
-            "name = \"copy\"\n[policy]\nmode = \"lease\"\n[[instances]]\nname = \"pg3\"\n\
+            "name = \"copy\"\n[policy]\nmode = \"lease\"\n{timeouts}[[instances]]\nname = \"pg3\"\n\
          address = \"127.0.0.1:{port}\"\nlocality = {{ region = \"eu\", zone = \"a\", host = \"h\" }}"
         );
         fs::write(dir.join("service.toml"), service).unwrap();

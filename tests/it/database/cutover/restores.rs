@@ -12,6 +12,7 @@ use regent_lab::writer::Fate;
 use super::site::{Site, program, refused, said, well, without_archive};
 use crate::cluster::until;
 use crate::database::load::Load;
+use crate::database::timeouts::{patience_option, policy_lines};
 
 const ROWS: &str =
     "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t SELECT generate_series(1, 500)";
@@ -28,9 +29,7 @@ pub async fn archived(site: &Site, at: usize) -> String {
 
 pub(super) fn in_archive(site: &Site, name: &str) -> Option<PathBuf> {
     let mut find = Command::new("find");
-    let found = find
-        .arg(site.store().join("repo/archive"))
-        .args(["-regex", &format!(".*/{name}\\(-.*\\|.gz\\)")]);
+    let found = find.arg(site.store().join("repo/archive")).args(["-name", &format!("{name}-*")]);
     well(&found.output().unwrap()).lines().next().map(PathBuf::from)
 }
 
@@ -62,10 +61,7 @@ pub fn drill(site: &Site, sql: &str, rpo_ms: u64) -> serde_json::Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_brings_deleted_rows_back_lists_what_it_gives_up_and_can_be_undone() {
-    restores_and_goes_back(Site::up("restore", Mode::Quorum, |text, _| text).await).await;
-}
-
-pub(super) async fn restores_and_goes_back(mut site: Site) {
+    let mut site = Site::up("restore", Mode::Quorum, |text, _| text).await;
     let first = site.rig.redundant().await;
     let early = site.moment(first).await;
     refused(&site.database("restore", "--to end"), "has no backup");
@@ -78,14 +74,7 @@ pub(super) async fn restores_and_goes_back(mut site: Site) {
     site.sql(first, ROWS).await;
     let unarchived = archived(&site, first).await;
     site.sql(first, "UPDATE t SET id = id WHERE id = 1").await;
-    // An object of MinIO is a directory.
-    well(
-        &Command::new("rm")
-            .arg("-r")
-            .arg(in_archive(&site, &unarchived).unwrap())
-            .output()
-            .unwrap(),
-    );
+    fs::remove_file(in_archive(&site, &unarchived).unwrap()).unwrap();
     site.rig.kill_postmaster(first).await;
     site.rig.finished().await;
     let primary = site.rig.heal().await;
@@ -227,6 +216,7 @@ async fn a_delayed_standby_stays_behind_through_a_failover_and_gives_deleted_row
     let late = (first + 1) % 3;
     let mut service =
         format!("name = {SERVICE:?}\n[policy]\nmode = \"quorum\"\nfailover_cooldown_ms = 0\n");
+    service += &policy_lines();
     for (at, one) in site.rig.instances().iter().enumerate() {
         let (name, port) = (&one.id, one.port);
         service += &format!(
@@ -255,7 +245,8 @@ async fn a_delayed_standby_stays_behind_through_a_failover_and_gives_deleted_row
 
     site.rig.kill_postmaster(first).await;
     site.rig.finished().await;
-    let whole = || well(&site.rig.cluster.verb(&["wait", SERVICE, "--within", "30s"]));
+    let whole =
+        || well(&site.rig.cluster.verb(&["wait", SERVICE, "--within", &patience_option(30)]));
     whole();
     let primary = site.rig.at(&site.rig.role().await.holder);
     let moment = site.moment(primary).await;

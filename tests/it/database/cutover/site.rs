@@ -13,6 +13,7 @@ use tokio_postgres::{NoTls, SimpleQueryMessage};
 
 use crate::cluster::{PATIENCE, REGENT, until};
 use crate::database::rig::Rig;
+use crate::database::timeouts::patience;
 
 const HOOK: &str = include_str!("../../../../deploy/hooks/pgbackrest");
 
@@ -23,6 +24,10 @@ pub struct Site {
 /// The programs of a version; `None` after a note that they cannot be had.
 pub fn programs(version: &str) -> Option<String> {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/other-postgres");
+    // The script installs a missing version, and another lab must not see that installation half-way.
+    let lock = concat!(env!("CARGO_TARGET_TMPDIR"), "/other-postgres.lock");
+    let lock = fs::File::create(lock).unwrap();
+    lock.lock().unwrap();
     let out = Command::new(script).arg(version).output().unwrap();
     eprint!("{}", String::from_utf8_lossy(&out.stderr));
     out.status.success().then(|| String::from_utf8(out.stdout).unwrap().trim().to_owned())
@@ -210,7 +215,7 @@ pub async fn ask(dir: &Path, port: u16, sql: &str) -> String {
 pub async fn ask_as(user: &str, dir: &Path, port: u16, sql: &str) -> String {
     let mut config = tokio_postgres::Config::new();
     config.host_path(dir).port(port).user(user).dbname("app");
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + patience(PATIENCE);
     loop {
         match config.connect(NoTls).await {
             Ok((client, connection)) => {

@@ -10,6 +10,7 @@ use regent_lab::process::Fault;
 use super::site::{Site, programs, refused, well, without_archive};
 use crate::cluster::{until, within};
 use crate::database::load::Load;
+use crate::database::timeouts::{patience, patience_option};
 
 /// What an upgrade leaves in a server while it runs.
 const TRACES: &str =
@@ -64,9 +65,10 @@ async fn a_logical_upgrade_keeps_each_row_and_sequence_and_has_a_way_back() {
     let bad = "CREATE TABLE keyless (n int); CREATE EXTENSION tcn;
                UPDATE pg_extension SET extname = 'gone' WHERE extname = 'tcn'";
     let verb = |words: &[&str]| site.rig.cluster.json(words);
-    verb(&["freeze", "add", "--service", SERVICE, "--until", "+2s", "--reason", "sale"]);
+    let sale = verb(&["freeze", "add", "--service", SERVICE, "--until", "+1h", "--reason", "sale"]);
     refused(&site.database("upgrade", &format!("--to {to} --yes --reason newer")), "sale");
-    site.sql(primary, &format!("{bad}; SELECT pg_sleep(2)")).await;
+    verb(&["freeze", "remove", &sale["windows"][0]["id"].to_string(), "--reason", "over"]);
+    site.sql(primary, bad).await;
     let out = site.database("upgrade", &format!("--to {to} --yes --reason newer"));
     refused(&out, "table public.keyless has no primary key");
     refused(&out, "lacks the extension gone");
@@ -200,7 +202,7 @@ async fn an_upgrade_that_is_interrupted_in_any_stage_ends_on_one_version_with_al
                 &format!("--to {to} --way {way} --yes --reason newer --no-wait"),
             ),
         );
-        let (line, deadline) = (format!("stage={stage}"), Instant::now() + LONG);
+        let (line, deadline) = (format!("stage={stage}"), Instant::now() + patience(LONG));
         while !site.rig.log(watched)[seen..].contains(&line) {
             assert!(Instant::now() < deadline, "{stage} did not come: {}", site.cutover());
             tokio::time::sleep(Duration::from_millis(2)).await;
@@ -221,7 +223,7 @@ async fn an_upgrade_that_is_interrupted_in_any_stage_ends_on_one_version_with_al
         site.rig.cluster.lab = regent_lab::heal(site.rig.dir()).await.unwrap().0;
         within(LONG, "its end", async || site.cutover()["state"] != "open").await;
         load.progress(50).await;
-        well(&site.rig.cluster.verb(&["wait", SERVICE, "--within", "60s"]));
+        well(&site.rig.cluster.verb(&["wait", SERVICE, "--within", &patience_option(60)]));
         load.all_kept(&site.rig).await;
         let cutover = site.cutover();
         eprint!("{} led, {} leads; ", site.rig.name(primary), site.rig.role().await.holder);

@@ -7,6 +7,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use super::pair::{EU, Pair, programs, said};
+use crate::database::rig::Sites;
 
 const TURNS: usize = 10_000;
 /// Without the wait for a standby, an insert takes the primary's own work and one round trip.
@@ -54,7 +55,7 @@ async fn full_load(pair: &Pair) -> f64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_guard_costs_little_of_the_inserts() {
-    let Some(pair) = Pair::up("guard", &[]).await else { return };
+    let Some(pair) = Pair::up("guard", Sites::OnLoopback).await else { return };
     let ([plain_us, guarded_us], rate) = (turns(&pair).await, full_load(&pair).await);
     let cores = u32::try_from(std::thread::available_parallelism().unwrap().get()).unwrap();
     let (guard_us, whole_us) = (guarded_us - plain_us, f64::from(cores) * 1e6 / rate);

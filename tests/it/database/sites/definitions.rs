@@ -5,6 +5,7 @@ use std::process::Command;
 use serde_json::Value;
 
 use super::pair::{EU, Pair, US, column, programs, said};
+use crate::database::rig::Sites;
 
 /// PostgreSQL prints several of these in another way after a dump and its restore.
 const OBJECTS: &str = "CREATE SCHEMA d; SET search_path = d;
@@ -89,7 +90,7 @@ fn differing(pair: &Pair) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dump_changes_no_definition_and_each_real_change_is_named() {
-    let Some(pair) = Pair::up("definitions", &[]).await else { return };
+    let Some(pair) = Pair::up("definitions", Sites::OnLoopback).await else { return };
     let (eu, us) = (pair.admin(EU).await, pair.admin(US).await);
     eu.batch_execute(OBJECTS).await.unwrap();
     let port = column(&eu, "SHOW port").await.remove(0);

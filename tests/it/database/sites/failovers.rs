@@ -7,6 +7,7 @@ use super::pair::{EU, Pair, SITES, US, column};
 use super::writers::Writers;
 use crate::cluster::{PATIENCE, REGENT, until, within};
 use crate::database::cut::can_cut;
+use crate::database::rig::Sites;
 
 async fn goes_on(pair: &mut Pair, writers: &Writers) {
     writers.go_on(Instant::now()).await;
@@ -24,7 +25,7 @@ async fn is_replaced(pair: &Pair, site: usize, old: usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failovers_in_both_sites_need_no_refill() {
-    let Some(mut pair) = Pair::up("site-failover", &[]).await else { return };
+    let Some(mut pair) = Pair::up("site-failover", Sites::OnLoopback).await else { return };
     let (writers, refills) = (Writers::start(&pair).await, pair.refills());
     pair.slots_are_copied().await;
     let old = [pair.primary(EU).await, pair.primary(US).await];
@@ -48,7 +49,7 @@ async fn an_old_primary_that_runs_on_takes_no_rows_from_the_new_one() {
     if !can_cut() {
         return;
     }
-    let Some(mut pair) = Pair::up("zombie", &["--network"]).await else { return };
+    let Some(mut pair) = Pair::up("zombie", Sites::OnNetwork).await else { return };
     let (writers, refills) = (Writers::start(&pair).await, pair.refills());
     pair.slots_are_copied().await;
     let old = pair.primary(EU).await;
@@ -68,7 +69,7 @@ async fn an_old_primary_that_runs_on_takes_no_rows_from_the_new_one() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sites_whose_slots_are_gone_are_refilled_while_both_write() {
-    let Some(pair) = Pair::up("slots-gone", &[]).await else { return };
+    let Some(pair) = Pair::up("slots-gone", Sites::OnLoopback).await else { return };
     let (writers, refills) = (Writers::start(&pair).await, pair.refills());
     // The plan of each query on the table calls this function.
     let greedy =
@@ -97,7 +98,7 @@ async fn an_approved_loss_inside_a_site_refills_both() {
     if !can_cut() {
         return;
     }
-    let Some(mut pair) = Pair::up("site-loses", &["--network"]).await else { return };
+    let Some(mut pair) = Pair::up("site-loses", Sites::OnNetwork).await else { return };
     let (writers, refills) = (Writers::start(&pair).await, pair.refills());
     pair.slots_are_copied().await;
     let old = pair.primary(EU).await;

@@ -11,6 +11,7 @@ use super::pair::{DECLARATION, EU, Pair, SITES, US, column, said};
 use super::writers::Writers;
 use crate::cluster::{REGENT, until};
 use crate::database::cut::can_cut;
+use crate::database::rig::Sites;
 
 /// Hands `emea` to and fro, and returns the median gap.
 async fn to_and_fro(pair: &Pair, writers: &Writers, count: usize) -> Duration {
@@ -79,7 +80,7 @@ async fn an_idle_lock_is_ended(pair: &Pair) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn both_sites_write_and_hand_overs_lose_nothing() {
-    let Some(pair) = Pair::up("sites", &[]).await else { return };
+    let Some(pair) = Pair::up("sites", Sites::OnLoopback).await else { return };
     let writers = Writers::start(&pair).await;
     to_and_fro(&pair, &writers, 20).await;
     old_snapshots_are_refused(&pair).await;
@@ -96,7 +97,7 @@ async fn both_sites_write_and_hand_overs_lose_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_hundred_hand_overs_lose_nothing() {
-    let Some(pair) = Pair::up("hand-overs", &[]).await else { return };
+    let Some(pair) = Pair::up("hand-overs", Sites::OnLoopback).await else { return };
     let writers = Writers::start(&pair).await;
     // A release build on a quiet machine needs a tenth of this.
     assert!(to_and_fro(&pair, &writers, 200).await < Duration::from_millis(500));
@@ -141,7 +142,7 @@ async fn a_hand_over_that_is_interrupted_leaves_one_owner_with_all_rows() {
     if !can_cut() {
         return;
     }
-    let Some(mut pair) = Pair::up("interrupted", &["--network"]).await else { return };
+    let Some(mut pair) = Pair::up("interrupted", Sites::OnNetwork).await else { return };
     pair.declare(&format!("routers_ms = 300\n{DECLARATION}"));
     let writers = Writers::start(&pair).await;
     let of_site = |site| {

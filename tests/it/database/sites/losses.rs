@@ -11,6 +11,7 @@ use super::pair::{EU, Pair, SITES, US, said};
 use super::writers::{Acked, Writers};
 use crate::cluster::REGENT;
 use crate::database::cut::can_cut;
+use crate::database::rig::Sites;
 use crate::restore::config_at;
 
 /// Waits for the question. Returns its number, and the bound that it shows.
@@ -50,7 +51,7 @@ async fn returns(mut pair: Pair, writers: Writers, bound: Duration) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_site_is_taken_over_and_returns_with_its_lost_rows_exported() {
-    let Some(pair) = Pair::up("site-killed", &[]).await else { return };
+    let Some(pair) = Pair::up("site-killed", Sites::OnLoopback).await else { return };
     let writers = Writers::start(&pair).await;
     pair.slots_are_copied().await;
     // The stream stands still for a moment, as on a long line.
@@ -81,7 +82,7 @@ async fn a_site_that_is_cut_off_acknowledges_nothing_after_the_takeover() {
     if !can_cut() {
         return;
     }
-    let Some(pair) = Pair::up("site-cut", &["--network"]).await else { return };
+    let Some(pair) = Pair::up("site-cut", Sites::OnNetwork).await else { return };
     let writers = Writers::start(&pair).await;
     pair.slots_are_copied().await;
     // Its clients still reach it.
@@ -106,7 +107,7 @@ async fn a_site_that_is_cut_off_acknowledges_nothing_after_the_takeover() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restored_log_takes_the_owners_from_the_sites() {
-    let Some(mut pair) = Pair::up("site-restore", &[]).await else { return };
+    let Some(mut pair) = Pair::up("site-restore", Sites::OnLoopback).await else { return };
     let writers = Writers::start(&pair).await;
     let backup = pair.rig.cluster.scratch.path().join("backup");
     pair.verb(&["backup", "-f", backup.to_str().unwrap()]);

@@ -3,6 +3,7 @@
 use super::pair::{EU, Pair, SITES, US, column, said};
 use super::writers::Writers;
 use crate::cluster::until;
+use crate::database::rig::Sites;
 use crate::database::verify::{ODD_KEYS, ODD_ROWS};
 
 const TABLES: &str = "CREATE TABLE prices (id int, part int NOT NULL DEFAULT 1, sum numeric(10, 2), fax text,
@@ -24,7 +25,7 @@ fn added(pair: &Pair) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn after_each_migration_the_sites_are_equal_or_no_partition_moves() {
-    let Some(pair) = Pair::up("migrations", &[]).await else { return };
+    let Some(pair) = Pair::up("migrations", Sites::OnLoopback).await else { return };
     let (eu, us) = (pair.app(EU).await, pair.app(US).await);
     let both = async |sql: &str| {
         for client in [&eu, &us] {
@@ -95,7 +96,7 @@ async fn after_each_migration_the_sites_are_equal_or_no_partition_moves() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_was_not_compared_never_counts_as_equal() {
-    let Some(pair) = Pair::up("uncompared", &["--ttl", "20s"]).await else { return };
+    let Some(pair) = Pair::up("uncompared", Sites::WithLongLease).await else { return };
     let (eu, us) = (pair.app(EU).await, pair.app(US).await);
     let both = async |sql: &str| {
         for client in [&eu, &us] {

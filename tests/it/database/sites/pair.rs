@@ -9,7 +9,9 @@ use tokio_postgres::config::TargetSessionAttrs;
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
 
 use crate::cluster::{REGENT, until};
-use crate::database::rig::Rig;
+use crate::database::cutover::site;
+use crate::database::rig::{Rig, Sites};
+use crate::database::timeouts::{patience, patience_option};
 
 pub const SITES: [&str; 2] = ["orders-eu", "orders-us"];
 pub const EU: usize = 0;
@@ -20,7 +22,6 @@ topology = "active-active"
 sites = ["orders-eu", "orders-us"]
 database = "app"
 shared = ["currencies"]
-drain_ms = 500
 partitions = [
   { name = "shared", value = 0, home = "orders-eu" },
   { name = "emea", value = 1, home = "orders-eu" },
@@ -47,10 +48,7 @@ const HASH: &str = "SELECT (SELECT count(*) || ' ' || sum(hashtextextended(t::te
 /// The programs of a PostgreSQL that can be a site; `None`: this machine has none, which is said.
 pub fn programs() -> Option<String> {
     let version = std::env::var("REGENT_SITES_VERSION").unwrap_or_else(|_| "18".to_owned());
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/other-postgres");
-    let out = Command::new(script).arg(version).output().unwrap();
-    eprint!("{}", String::from_utf8_lossy(&out.stderr));
-    out.status.success().then(|| String::from_utf8(out.stdout).unwrap().trim().to_owned())
+    site::programs(&version)
 }
 
 pub fn said(out: &Output) -> String {
@@ -78,9 +76,9 @@ pub struct Pair {
 }
 
 impl Pair {
-    /// Both sites stream, and each partition is at home. `more` are further options of `lab up`.
-    pub async fn up(what: &str, more: &[&str]) -> Option<Self> {
-        let pair = Self { rig: Rig::up_with_sites(what, &programs()?, more).await };
+    /// Both sites stream, and each partition is at home.
+    pub async fn up(what: &str, sites: Sites) -> Option<Self> {
+        let pair = Self { rig: Rig::up_with_sites(what, &programs()?, sites).await };
         for site in [EU, US] {
             pair.app(site).await.batch_execute(SCHEMA).await.unwrap();
             pair.admin(site).await.batch_execute(GENEROUS).await.unwrap();
@@ -93,16 +91,18 @@ impl Pair {
         Some(pair)
     }
 
+    /// Declares the pair. A hand-over is refused if a transaction stays open for longer than `drain_ms`.
     pub fn declare(&self, text: &str) {
+        let drain_ms = patience(Duration::from_millis(500)).as_millis();
         let file = self.rig.cluster.scratch.path().join("shop.toml");
-        std::fs::write(&file, text).unwrap();
+        std::fs::write(&file, format!("drain_ms = {drain_ms}\n{text}")).unwrap();
         self.verb(&["services", "apply", "-f", file.to_str().unwrap()]);
     }
 
     /// `regent partitions add`, which is ended if it waits for too long.
     pub fn add(&self, more: &[&str]) -> Output {
         let mut command = Command::new("timeout");
-        command.args(["60", REGENT, "lab", "exec", "--dir"]).arg(self.rig.dir());
+        command.arg(patience_option(60)).args([REGENT, "lab", "exec", "--dir"]).arg(self.rig.dir());
         command.args(["--", "partitions", "add", "shop", "--dsn", "user=admin"]).args(more);
         command.env("PGPASSWORD", &self.rig.access.password).output().unwrap()
     }
@@ -146,14 +146,14 @@ impl Pair {
             if holds(&shown) {
                 return shown;
             }
-            assert!(began.elapsed() < REDUNDANT, "{what} did not come: {shown:#}");
+            assert!(began.elapsed() < patience(REDUNDANT), "{what} did not come: {shown:#}");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
     /// Waits until each site has its standbys, and a hand-over could begin.
     pub async fn calm(&self) -> Value {
-        wait_redundant(&self.rig.cluster.lab, REDUNDANT, &|_| {}).await.unwrap();
+        wait_redundant(&self.rig.cluster.lab, patience(REDUNDANT), &|_| {}).await.unwrap();
         self.until("a calm pair", |shown| shown["busy"] == "").await
     }
 
@@ -165,7 +165,10 @@ impl Pair {
             let client = connect(&self.login(&[at], &self.rig.access.user)).await.unwrap();
             let began = Instant::now();
             while column(&client, sql).await.is_empty() {
-                assert!(began.elapsed() < REDUNDANT, "instance {at} got no trailing slot");
+                assert!(
+                    began.elapsed() < patience(REDUNDANT),
+                    "instance {at} got no trailing slot"
+                );
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }

@@ -8,7 +8,7 @@ use tokio_postgres::Client;
 
 use super::pair::{DECLARATION, EU, Pair, SITES, US, column, connect, programs, said};
 use crate::cluster::within;
-use crate::database::rig::Rig;
+use crate::database::rig::{Rig, Sites};
 use crate::database::slots::{WAL, lead_from_a_disk};
 
 const TABLES: &str = "CREATE DOMAIN amount AS int; CREATE DOMAIN price AS amount;
@@ -56,7 +56,7 @@ async fn equal(eu: &Client, us: &Client) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_refill_loads_rows_that_could_not_be_written_again_and_fails_no_writer() {
     let Some(programs) = programs() else { return };
-    let pair = Pair { rig: Rig::up_with_sites("refills", &programs, &["--ttl", "20s"]).await };
+    let pair = Pair { rig: Rig::up_with_sites("refills", &programs, Sites::WithLongLease).await };
     let mut sessions = Vec::new();
     for site in [EU, US] {
         let create =
@@ -122,7 +122,7 @@ async fn a_refill_loads_rows_that_could_not_be_written_again_and_fails_no_writer
 #[tokio::test(flavor = "multi_thread")]
 async fn the_slots_of_an_absent_site_go_before_the_disk_is_full_and_it_is_refilled() {
     let _disk;
-    let Some(mut pair) = Pair::up("site-room", &["--ttl", "20s"]).await else { return };
+    let Some(mut pair) = Pair::up("site-room", Sites::WithLongLease).await else { return };
     pair.calm().await;
     let was = pair.primary(EU).await;
     let at = pair.instances(EU).into_iter().find(|at| *at != was).unwrap();

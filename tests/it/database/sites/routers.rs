@@ -11,6 +11,7 @@ use super::pair::{DECLARATION, EU, Pair, SITES, US, connect, said};
 use crate::cluster::until;
 use crate::database::envoy::Envoy;
 use crate::database::pgbouncer::{Pool, Running};
+use crate::database::rig::Sites;
 
 const ROUTE: &str = "shop/emea";
 const WRITE: &str = "INSERT INTO orders (part, token) VALUES (1, 'routed')";
@@ -46,7 +47,7 @@ async fn writer(pair: &Pair, port: u16) -> Client {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_router_follows_a_partition_to_its_next_owner() {
-    let Some(pair) = Pair::up("site-routers", &[]).await else { return };
+    let Some(pair) = Pair::up("site-routers", Sites::OnLoopback).await else { return };
     pair.declare(&format!("routers_ms = 500\n{DECLARATION}"));
     let (by_http, by_agent) =
         (haproxy(&pair, &["--round-trip-ms", "0"]), haproxy(&pair, &["--agent-check"]));

@@ -5,6 +5,7 @@ use tokio_postgres::error::SqlState;
 use super::pair::{EU, Pair, US, column, said};
 use super::writers::Writers;
 use crate::cluster::until;
+use crate::database::rig::Sites;
 
 pub(super) async fn guards_refuse_what_would_differ(pair: &Pair) {
     let (eu, us) = (pair.app(EU).await, pair.app(US).await);
@@ -81,7 +82,7 @@ pub(super) async fn a_migration_adds_a_table_and_a_column(pair: &Pair) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stuck_stream_is_explained_and_a_table_with_rows_needs_one_owner() {
-    let Some(pair) = Pair::up("tables", &[]).await else { return };
+    let Some(pair) = Pair::up("tables", Sites::OnLoopback).await else { return };
     let writers = Writers::start(&pair).await;
     let (eu, us) = (pair.app(EU).await, pair.app(US).await);
     us.batch_execute("ALTER TABLE orders ADD CONSTRAINT picky CHECK (token <> 'odd')")
