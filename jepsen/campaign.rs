@@ -1,14 +1,14 @@
 //! Many runs: a soak, all named plans, the mutations, and the repeats and shrinking of one plan.
 //!
-//! Each run of a series leaves a file, and the series goes on from these while the product's sources are
-//! the same.
+//! Each run adds a line to the file of its series. A later call continues the series from those lines, as
+//! long as the product's sources are the same.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use regent_report::releases::Releases;
-use regent_report::results::{EPISODE_S, MUTATIONS, PLANS, REPLAYS, Results};
-use regent_report::series::{self, Series, Summary};
+use regent_report::results::{EPISODE_S, FAILED, MUTATIONS, PLANS, REPLAYS, Results};
+use regent_report::series::{Series, Summary};
 use regent_report::{Floors, Outcome, records};
 
 use crate::error::{Doing as _, Result};
@@ -92,11 +92,16 @@ impl Campaign {
         let outcome = summary.outcome;
         // An interrupt breaks a run, but must not hide its violation.
         if !interrupt::has_come() || outcome == Outcome::Violation {
-            let file = series.add(&self.results(), stem, Summary { after, ..summary })?;
+            series.add(&self.results(), stem, Summary { after, ..summary })?;
             // Another version of the suite may draw another plan from the same seed.
             let has_failed = matches!(outcome, Outcome::Violation | Outcome::Broken);
             if has_failed && plan.seed != 0 && stem != REPLAYS {
-                series::create(&file.with_extension("plan"), plan)?;
+                let folder = self.results().join(FAILED);
+                std::fs::create_dir_all(&folder)?;
+                records::write_compact(
+                    &folder.join(format!("{}-{}.plan", plan.name, plan.seed)),
+                    plan,
+                )?;
             }
         }
         if outcome == Outcome::Pass && plan.seconds > 0 {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use regent_report::Outcome;
-use regent_report::life::{Coverage, Layout, Life, Origin, Record, Shape, Step, record};
+use regent_report::life::{Coverage, Layout, Life, Origin, Record, Shape, Step};
 
 use super::draw::draw;
 use super::live::{self, Means, live, verdict};
@@ -21,22 +21,26 @@ const USUAL_LIFE: Duration = Duration::from_secs(90);
 #[derive(Debug, clap::Args)]
 pub struct Wish {
     /// Replay these lives: files, or directories of runs. A replay of a published life is published too
+    #[arg(group = "given")]
     files: Vec<PathBuf>,
+    /// Replay the lives with these seeds from jepsen/results
+    #[arg(long, group = "given", value_delimiter = ',', value_name = "SEED")]
+    published: Vec<u64>,
     /// The seed of the drawn life; default: a random one
-    #[arg(long, conflicts_with_all = ["files", "minutes"])]
+    #[arg(long, conflicts_with_all = ["given", "minutes"])]
     seed: Option<u64>,
     /// Draw lives for this long, and publish each one in jepsen/results. With --shrink: its limit, by
     /// default 30
     #[arg(long)]
     minutes: Option<u64>,
     /// Drop steps and conditions of a failed life while it still fails, and write the rest beside its run
-    #[arg(long, requires = "files")]
+    #[arg(long, requires = "given")]
     shrink: bool,
     /// Draw only these steps, such as those of a feature that you have changed
-    #[arg(long, value_delimiter = ',', value_parser = step, conflicts_with = "files")]
+    #[arg(long, value_delimiter = ',', value_parser = step, conflicts_with = "given")]
     among: Vec<Step>,
     /// Draw only services of Valkey
-    #[arg(long, conflicts_with_all = ["files", "of_previous"])]
+    #[arg(long, conflicts_with_all = ["given", "of_previous"])]
     valkey: bool,
     /// Run so many lives at a time
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
@@ -73,26 +77,19 @@ pub fn run(wish: &Wish, setup: &Setup, home: &Path) -> Result<Outcome> {
         is_loud,
         among: &wish.among,
     };
-    let read = |path: &PathBuf| {
-        Record::read(&if path.is_dir() { path.join(live::FILE) } else { path.clone() })
-    };
-    if wish.shrink {
-        return shrink_one(
-            read(&wish.files[0])?,
-            &means,
-            Duration::from_secs(60 * wish.minutes.unwrap_or(30)),
-        );
+    let mut records = Record::published(&results)?;
+    let given = given(wish, &records)?;
+    if let Some(failed) = given.first().filter(|_| wish.shrink) {
+        let limit = Duration::from_secs(60 * wish.minutes.unwrap_or(30));
+        return shrink_one(failed.clone(), &means, limit);
     }
-    if !wish.files.is_empty() {
-        let folder = results.join(record::FOLDER).canonicalize().ok();
-        let is_published =
-            |file: &Path| file.canonicalize().is_ok_and(|it| it.parent() == folder.as_deref());
-        let lives =
-            wish.files.iter().map(|file| Ok((read(file)?.life, is_published(file).then_some(0))));
-        let lives = Mutex::new(lives.collect::<Result<Vec<_>>>()?.into_iter());
+    if !given.is_empty() {
+        let lives = Mutex::new(given.into_iter().map(|Record { life, .. }| {
+            let is_published = records.iter().any(|record| record.life == life);
+            (life, is_published.then_some(0))
+        }));
         return each_life(wish.jobs, &means, &results, &|| lives.lock().next());
     }
-    let mut records = Record::published(&results)?;
     records.retain(|record| record.of_previous == wish.of_previous);
     let mut tried = Coverage::default();
     records.iter().for_each(|record| tried.add(&record.life.shape, &record.tried()));
@@ -123,6 +120,24 @@ pub fn run(wish: &Wish, setup: &Setup, home: &Path) -> Result<Outcome> {
     each_life(wish.jobs, &means, &results, &next)
 }
 
+/// The records that the options name. For a published seed, that is its first record, because the later ones
+/// are replays.
+fn given(wish: &Wish, published: &[Record]) -> Result<Vec<Record>> {
+    let mut given = Vec::new();
+    for path in &wish.files {
+        given.push(Record::read(&if path.is_dir() {
+            path.join(live::FILE)
+        } else {
+            path.clone()
+        })?);
+    }
+    for seed in &wish.published {
+        let record = published.iter().find(|record| record.life.seed == *seed);
+        given.push(record.doing(format!("find a published life with the seed {seed}"))?.clone());
+    }
+    Ok(given)
+}
+
 /// The next life, with its round if it is to be published.
 type Next<'a> = &'a (dyn Fn() -> Option<(Life, Option<u64>)> + Sync);
 
@@ -139,10 +154,7 @@ fn each_life(jobs: u8, means: &Means, results: &Path, next: Next) -> Result<Outc
                 break;
             }
             if let Some(round) = round {
-                let folder = results.join(record::FOLDER);
-                std::fs::create_dir_all(&folder)?;
-                let file = folder.join(format!("{}.json", record.name()));
-                std::fs::write(file, serde_json::to_string(&Record { round, ..record })? + "\n")?;
+                Record { round, ..record }.publish(results)?;
             }
         }
         Ok(outcomes)

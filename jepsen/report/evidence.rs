@@ -22,19 +22,15 @@ fn blocks(results: &Path) -> Result<BTreeMap<&'static str, String>, FileError> {
         ("lives", life::tables::rounds(&lives)),
         ("pairs", life::tables::pairs(&lives)),
         ("failed lives", life::tables::failures(&lives)),
-        ("releases", tables::releases(&all)),
         ("open", tables::open(&all)),
         ("closed", tables::closed(&all)),
-        ("soaks", tables::soaks(&all, false)),
-        ("past soaks", tables::soaks(&all, true)),
+        ("soaks", tables::soaks(&all)),
         ("episodes", tables::episodes(&all)),
-        ("transcribed", tables::transcribed(&all)),
         ("plans", tables::plans(&all)),
         ("workloads", tables::workloads(&all)),
         ("families", tables::families(&all)),
         ("mutations", tables::mutations(&all)),
         ("simulation", tables::simulation(&all)),
-        ("campaigns", tables::campaigns(&all)),
     ]))
 }
 
@@ -102,7 +98,10 @@ mod tests {
         let results = Results::read(&in_tree("jepsen/results")).unwrap();
         let previous = fs::read_to_string(in_tree("tests/previous")).unwrap();
         assert_eq!(results.releases.newest(), previous.trim(), "add the release to releases.json");
-        assert!(!tables::releases(&results).contains(&Releases::default().sources("", "").name));
+        let unknown = Releases::default().sources("", "").name;
+        assert!(
+            blocks(&in_tree("jepsen/results")).unwrap().values().all(|it| !it.contains(&unknown))
+        );
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! It reads files and nothing else, so a run can be judged again on another machine.
 //!
 //! - [`records`]: what a run writes beside its histories. [`verdict`]: checkers and floors.
-//! - [`page`]: `report.html`. [`series`] and [`results`]: published runs.
+//! - [`page`]: `report.html`. [`series`] and [`results`]: published runs. `store`: their files.
 //! - [`releases`]: the names of their sources. [`evidence`]: their tables in the manual.
 
 pub mod evidence;
@@ -14,6 +14,7 @@ pub mod records;
 pub mod releases;
 pub mod results;
 pub mod series;
+mod store;
 mod tables;
 pub mod timeline;
 pub mod verdict;

@@ -196,6 +196,15 @@ pub fn write(path: &Path, value: &impl Serialize) -> Result<(), FileError> {
     atomic.replace(path, (text + "\n").as_bytes()).map_err(of(path))
 }
 
+/// Writes a file with one line of JSON, atomically and durably.
+///
+/// # Errors
+/// [`FileError`].
+pub fn write_compact(path: &Path, value: &impl Serialize) -> Result<(), FileError> {
+    let text = serde_json::to_string(value).map_err(of(path))? + "\n";
+    Atomic::PUBLIC.replace(path, text.as_bytes()).map_err(of(path))
+}
+
 /// Reads a JSON Lines file. A file that does not exist has no lines.
 ///
 /// # Errors
@@ -281,7 +290,7 @@ mod tests {
         assert!(files.sightings.iter().any(|it| it.what == Seen::Operation));
         let promises: regent_checkers::Promises = read(&dir.join(PROMISES)).unwrap();
         assert!(promises.ttl_ms == 3_000 && promises.grants[1].loss_ms.is_some());
-        let series = Series::read(&dir.join("series.json")).unwrap();
+        let series = Series::of_format_1();
         assert_eq!((series.runs[0].role_changes, series.lacks().len()), (28, 3));
     }
 }

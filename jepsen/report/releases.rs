@@ -30,7 +30,7 @@ pub struct Sources {
     rank: Option<usize>,
     /// For people, as Markdown.
     pub name: String,
-    /// A later release has replaced these unreleased sources.
+    /// A later release has replaced these sources.
     pub is_past: bool,
 }
 
@@ -52,7 +52,9 @@ impl Releases {
     /// The sources that have this code, and follow the release of the commit `after`.
     pub fn sources(&self, code: &str, after: &str) -> Sources {
         if let Some(at) = self.0.iter().position(|it| it.code.as_deref() == Some(code)) {
-            return self.release(at);
+            let Release { version, commit, .. } = &self.0[at];
+            let name = format!("**{version}, `{commit}`**");
+            return Sources { rank: Some(2 * at), name, is_past: at + 1 < self.0.len() };
         }
         let at = self.0.iter().position(|it| it.commit == after);
         let next = at.and_then(|at| self.0.get(at + 1));
@@ -62,15 +64,5 @@ impl Releases {
             (_, Some(next)) => format!("between `{after}` and `{}`", next.commit),
         };
         Sources { rank: at.map(|at| 2 * at + 1), name, is_past: next.is_some() }
-    }
-
-    /// Each release.
-    pub fn all(&self) -> impl Iterator<Item = Sources> {
-        (0..self.0.len()).map(|at| self.release(at))
-    }
-
-    fn release(&self, at: usize) -> Sources {
-        let Release { version, commit, .. } = &self.0[at];
-        Sources { rank: Some(2 * at), name: format!("**{version}, `{commit}`**"), is_past: false }
     }
 }

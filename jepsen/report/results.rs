@@ -1,33 +1,35 @@
 //! All published results, and which failures among them are open.
 //!
-//! A failure is open until its seed passes, or its file names a cause. No other run may close it.
+//! Only a fix or an explained cause closes a failure. A later pass must never close one: real processes are
+//! not deterministic, and a faster build or a quieter machine may not even reach the path that failed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use serde::Deserialize;
 
-use crate::records::{self, FORMAT, FileError};
+use crate::records::{self, FileError};
 use crate::releases::{Releases, Sources};
-use crate::series::{Mended, Series, Summary, files};
+use crate::series::{Mended, Series, Summary};
+use crate::store;
 use crate::verdict::Outcome;
 
-/// The folders of the soaks.
+/// The series of the soaks.
 pub const SOAKS: [&str; 3] = ["soak-quorum", "soak-lease", "soak-previous"];
-/// The folder of the runs of named plans.
+/// The series of the runs of named plans.
 pub const PLANS: &str = "plans";
-/// The folder of the runs that left a rule out.
+/// The series of the runs that left a rule out.
 pub const MUTATIONS: &str = "mutations";
-/// The folder of the replays of open failures.
+/// The series of the replays of open failures.
 pub const REPLAYS: &str = "replays";
-/// The folder of runs that left only a sentence on a page.
+/// The series of runs that left no result file, and were transcribed from the manual.
 const TRANSCRIBED: &str = "transcribed";
 /// The folder of the simulator's campaigns. A file's name begins with the release before its code.
 const SIMULATION: &str = "simulation";
+/// The folder with the plans of failed episodes.
+pub const FAILED: &str = "failed";
 /// The length of an episode of a soak. Each one has a new lab and a new seed.
 pub const EPISODE_S: u64 = 900;
-/// A failed run can be longer than a pass of its plan, because it has waited 90 s for a recovery.
-const WAITED_MIN: u64 = 2;
 
 /// A campaign, as the simulator writes it.
 #[derive(Debug, Default, Deserialize)]
@@ -43,10 +45,9 @@ pub(crate) struct Simulation {
     pub floors_met: bool,
 }
 
-/// One run with all rules in force. This is also the file of a transcribed run, so a fact may be missing.
+/// One run with all rules in force. This is also the line of a transcribed run, so a fact may be missing.
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct Entry {
-    format: u32,
     /// The commit whose page had the run; empty: the suite wrote its file.
     pub transcribed_from: String,
     /// When it began. A transcribed run has only the later time of that commit.
@@ -60,14 +61,14 @@ pub(crate) struct Entry {
     pub code: String,
     pub after: String,
     pub test_build: Option<bool>,
-    pub minutes: Option<u64>,
-    pub role_changes: Option<u64>,
     pub outcome: Outcome,
     #[serde(default)]
     pub why: BTreeSet<String>,
     #[serde(default)]
     pub note: String,
     mended: Option<Mended>,
+    #[serde(default)]
+    explained: String,
     #[serde(default)]
     false_alarm: String,
     #[serde(skip)]
@@ -81,7 +82,6 @@ impl Entry {
             run.hits.is_empty() && run.why.iter().any(|it| it.contains(crate::floors::RATE));
         let slow = "the clients did not reach their rates, and no fault hit";
         Self {
-            format: FORMAT,
             transcribed_from: String::new(),
             unix_ms: run.began_unix_ms,
             plan: run.subject.plan.clone(),
@@ -90,12 +90,11 @@ impl Entry {
             code: run.subject.code.clone(),
             after: run.after.clone(),
             test_build: Some(run.subject.test_build),
-            minutes: Some(run.seconds / 60),
-            role_changes: Some(run.role_changes),
             outcome: run.outcome,
             why: if is_slow { [slow.to_owned()].into() } else { run.why.clone() },
             note: run.note.clone(),
             mended: run.mended.clone(),
+            explained: run.explained.clone(),
             false_alarm: run.false_alarm.clone(),
             previous_bug: if run.blames_previous() {
                 run.previous_bug.clone()
@@ -110,18 +109,29 @@ impl Entry {
         self.seed != Some(0)
     }
 
-    pub const fn has_failed(&self) -> bool {
+    const fn has_failed(&self) -> bool {
         matches!(self.outcome, Outcome::Violation | Outcome::Broken)
     }
 
-    /// Whether it is a later pass of the same plan. A short run of a seed may end before the failed round.
-    fn closes(&self, failed: &Self) -> bool {
-        let least = failed.minutes.map_or(u64::MAX, |it| it.saturating_sub(WAITED_MIN));
-        self.outcome == Outcome::Pass
-            && self.unix_ms > failed.unix_ms
+    /// `None` for a pass.
+    pub fn state(&self) -> Option<State<'_>> {
+        let names_both = |it: &&Mended| !it.cause.is_empty() && !it.commit.is_empty();
+        Some(match self.mended.as_ref().filter(names_both) {
+            _ if self.outcome == Outcome::Pass => return None,
+            Some(mended) => State::Mended(mended),
+            None if !self.explained.is_empty() => State::Explained(&self.explained),
+            None if !self.false_alarm.is_empty() => State::FalseAlarm(&self.false_alarm),
+            None if !self.previous_bug.is_empty() => State::PreviousBug(&self.previous_bug),
+            None if self.has_failed() => State::Open,
+            None => State::Void,
+        })
+    }
+
+    /// Whether it ran the same plan and seed as `earlier`, at a later time.
+    pub fn repeats(&self, earlier: &Self) -> bool {
+        self.unix_ms > earlier.unix_ms
             && self.seed.is_some()
-            && (&self.plan, self.seed) == (&failed.plan, failed.seed)
-            && (!self.is_drawn() || self.minutes >= Some(least.min(EPISODE_S / 60)))
+            && (&self.plan, self.seed) == (&earlier.plan, earlier.seed)
     }
 }
 
@@ -132,16 +142,16 @@ pub(crate) enum State<'a> {
     /// The run proved too little, and did not fail.
     Void,
     Mended(&'a Mended),
+    Explained(&'a str),
     FalseAlarm(&'a str),
     PreviousBug(&'a str),
-    Passed(&'a Entry),
 }
 
 /// The content of `jepsen/results`. Each list is in the order of time.
 #[derive(Debug)]
 pub struct Results {
     pub(crate) releases: Releases,
-    /// A series for each soak and code, with the soak's folder.
+    /// A series for each soak and code, with the soak's name.
     pub(crate) soaks: Vec<(&'static str, Series)>,
     pub(crate) plans: Vec<Series>,
     pub(crate) mutations: Vec<Series>,
@@ -164,16 +174,10 @@ impl Results {
         let (plans, replays) = (Series::gather(results, PLANS)?, Series::gather(results, REPLAYS)?);
         let all = soaks.iter().map(|(_, series)| series).chain(&plans).chain(&replays);
         let mut entries: Vec<_> = all.flat_map(|series| &series.runs).map(Entry::of).collect();
-        for path in files(results, TRANSCRIBED)? {
-            let entry: Entry = records::read(&path)?;
-            if entry.format > FORMAT {
-                return Err(FileError::Format { path, found: entry.format });
-            }
-            entries.push(entry);
-        }
+        entries.extend(store::read::<Entry>(results, TRANSCRIBED)?);
         entries.sort_by_key(|entry| entry.unix_ms);
         let mut simulations = Vec::new();
-        for path in files(results, SIMULATION)? {
+        for path in store::files(results, SIMULATION)? {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             let after = name.split('-').next().unwrap_or_default().to_owned();
             simulations.push(Simulation { after, ..records::read(&path)? });
@@ -189,22 +193,7 @@ impl Results {
     }
 
     pub(crate) fn open(&self) -> impl Iterator<Item = &Entry> {
-        self.entries.iter().filter(|entry| matches!(self.state(entry), Some(State::Open)))
-    }
-
-    /// `None` for a pass.
-    pub(crate) fn state<'a>(&'a self, entry: &'a Entry) -> Option<State<'a>> {
-        let names_both = |it: &&Mended| !it.cause.is_empty() && !it.commit.is_empty();
-        Some(match entry.mended.as_ref().filter(names_both) {
-            _ if entry.outcome == Outcome::Pass => return None,
-            Some(mended) => State::Mended(mended),
-            None if !entry.false_alarm.is_empty() => State::FalseAlarm(&entry.false_alarm),
-            None if !entry.previous_bug.is_empty() => State::PreviousBug(&entry.previous_bug),
-            None if !entry.has_failed() => State::Void,
-            None => {
-                self.entries.iter().find(|it| it.closes(entry)).map_or(State::Open, State::Passed)
-            }
-        })
+        self.entries.iter().filter(|entry| matches!(entry.state(), Some(State::Open)))
     }
 
     pub(crate) fn sources_of(&self, series: &Series) -> Sources {
@@ -215,68 +204,85 @@ impl Results {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use super::*;
+    use std::fs;
 
-    fn old_file() -> std::path::PathBuf {
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/format-1/series.json")
-    }
+    use super::*;
 
     /// An episode of ten minutes with the seed 7, which began at this second.
     fn episode(second: u64, outcome: Outcome, change: fn(&mut Summary)) -> Summary {
-        let old = Series::read(&old_file()).unwrap().runs.remove(0);
+        let old = Series::of_format_1().runs.remove(0);
         let mut run = Summary { began_unix_ms: second * 1_000, seconds: 600, outcome, ..old };
         run.subject.seed = 7;
         change(&mut run);
         run
     }
 
-    fn is_open_after(runs: impl IntoIterator<Item = Summary>) -> bool {
+    /// Publishes the first run as an episode of a soak, and the second one as a replay.
+    fn published(runs: impl IntoIterator<Item = Summary>) -> Results {
         let dir = tempfile::tempdir().unwrap();
         for (stem, run) in [SOAKS[0], REPLAYS].into_iter().zip(runs) {
             Series::default().add(dir.path(), stem, run).unwrap();
         }
-        Results::read(dir.path()).unwrap().is_open("zones-quorum", 7)
+        Results::read(dir.path()).unwrap()
     }
 
     #[test]
-    fn only_a_later_and_whole_pass_of_the_same_seed_closes_a_failure() {
-        let is_open_beside = |second, outcome, change| {
-            is_open_after([
-                episode(2, Outcome::Violation, |_| {}),
-                episode(second, outcome, change),
-            ])
-        };
-        assert!(!is_open_beside(3, Outcome::Pass, |_| {}));
-        assert!(!is_open_beside(3, Outcome::Pass, |run| run.subject.code = "newer".into()));
-        assert!(is_open_beside(1, Outcome::Pass, |_| {}));
-        assert!(is_open_beside(3, Outcome::Void, |_| {}));
-        assert!(is_open_beside(3, Outcome::Pass, |run| run.subject.seed = 8));
-        assert!(is_open_beside(3, Outcome::Pass, |run| run.subject.plan = "zones-lease".into()));
-        assert!(is_open_beside(3, Outcome::Pass, |run| run.seconds = 120));
-    }
-
-    #[test]
-    fn a_cause_closes_a_failure_only_with_its_commit() {
-        let is_open_with = |change| is_open_after([episode(1, Outcome::Broken, change)]);
-        assert!(is_open_with(|run| run.note = "The machine was busy".into()));
-        fn mended(commit: &str) -> Option<Mended> {
-            Some(Mended { cause: "A panic".into(), commit: commit.into() })
+    fn a_later_pass_of_the_same_seed_is_shown_but_does_not_close_a_failure() {
+        let changes: [fn(&mut Summary); 3] =
+            [|_| {}, |run| run.subject.code = "newer".into(), |run| run.seconds = EPISODE_S];
+        for change in changes {
+            let failed = episode(1, Outcome::Violation, |_| {});
+            let results = published([failed, episode(2, Outcome::Pass, change)]);
+            assert!(results.is_open("zones-quorum", 7));
+            assert!(crate::tables::open(&results).contains("| 1 of 1 passed |"));
         }
-        assert!(is_open_with(|run| run.mended = mended("")));
-        assert!(!is_open_with(|run| run.mended = mended("7e5e3ab8")));
     }
 
     #[test]
-    fn no_run_replaces_another_one_and_the_file_of_an_earlier_suite_counts_once() {
+    fn only_a_fix_with_its_commit_or_an_explained_cause_closes_a_failure() {
+        fn mended(cause: &str, commit: &str) -> Option<Mended> {
+            Some(Mended { cause: cause.into(), commit: commit.into() })
+        }
+        let is_open_with =
+            |change| published([episode(1, Outcome::Broken, change)]).is_open("zones-quorum", 7);
+        assert!(is_open_with(|run| run.note = "The machine was busy".into()));
+        assert!(is_open_with(|run| run.mended = mended("A panic", "")));
+        assert!(is_open_with(|run| run.mended = mended("", "7e5e3ab8")));
+        assert!(!is_open_with(|run| run.mended = mended("A panic", "7e5e3ab8")));
+        assert!(!is_open_with(|run| run.explained = "The host was suspended".into()));
+        assert!(!is_open_with(|run| run.false_alarm = "The suite did not wait".into()));
+    }
+
+    #[test]
+    fn all_three_layouts_are_read_and_a_repeated_run_counts_once() {
         let dir = tempfile::tempdir().unwrap();
-        let add = |run| Series::default().add(dir.path(), PLANS, run);
-        let old = Series::read(&old_file()).unwrap();
-        std::fs::copy(old_file(), dir.path().join("plans.json")).unwrap();
-        add(old.runs[0].clone()).unwrap();
-        add(episode(1, Outcome::Violation, |run| run.subject.code = "other".into())).unwrap();
-        assert!(add(episode(1, Outcome::Pass, |_| {})).is_err());
+        let old = Series::of_format_1();
+        let write = |file: &str, runs| {
+            records::write(&dir.path().join(file), &Series { runs, ..old.clone() }).unwrap();
+        };
+        let run = |second| episode(second, Outcome::Violation, |_| {});
+        let annotated = Summary { note: "A fact".into(), ..run(2) };
+        fs::create_dir(dir.path().join(PLANS)).unwrap();
+        write("plans.json", vec![run(1), run(2)]);
+        write("plans/2-zones-quorum.json", vec![run(2)]);
+        write("plans/3-zones-quorum.json", vec![run(3)]);
+        for run in [annotated.clone(), run(4)] {
+            Series::default().add(dir.path(), PLANS, run).unwrap();
+        }
         let all = Series::gather(dir.path(), PLANS).unwrap();
-        assert_eq!((all.len(), all[0].runs[0].outcome), (2, Outcome::Violation));
-        assert_eq!(all[1].runs, old.runs);
+        assert_eq!(all.len(), 1);
+        assert_eq!(all[0].runs, [run(1), annotated, run(3), run(4)]);
+    }
+
+    #[test]
+    fn each_code_in_a_file_is_a_series_with_its_own_floors() {
+        let dir = tempfile::tempdir().unwrap();
+        let add =
+            |seconds, run| Series { seconds, ..Series::default() }.add(dir.path(), PLANS, run);
+        add(60, episode(1, Outcome::Pass, |_| {})).unwrap();
+        add(120, episode(2, Outcome::Pass, |run| run.subject.code = "newer".into())).unwrap();
+        let all = Series::gather(dir.path(), PLANS).unwrap();
+        let shapes = Vec::from_iter(all.iter().map(|series| (series.seconds, series.runs.len())));
+        assert_eq!(shapes, [(60, 1), (120, 1)]);
     }
 }

@@ -1,17 +1,16 @@
-//! Series of published runs. Each run has a file of its own in the folder of its series, and no run
-//! may replace the file of another one.
+//! Series of published runs, such as the episodes of a soak.
 //!
-//! Such a file is a [`Series`] of one run. Earlier suites wrote a whole series beside the folder.
+//! Each line in the file of a series is a [`Series`] of one run, so that every run keeps the command and the
+//! floors that it was started with.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use regent_checkers::Workload;
-use regent_files::Atomic;
 use serde::{Deserialize, Serialize};
 
-use crate::records::{self, FORMAT, FileError, Floors, Subject};
+use crate::records::{FORMAT, FileError, Floors, Subject};
+use crate::store;
 use crate::verdict::{Outcome, Verdict};
 
 /// Runs that belong together, such as the episodes of a soak.
@@ -74,6 +73,9 @@ pub struct Summary {
     /// Written by hand: the bug that it has met, once that is corrected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mended: Option<Mended>,
+    /// Written by hand: the established cause of its failure, and why that cause needs no fix.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub explained: String,
     /// Written by hand: other facts about its failure. They excuse nothing.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub note: String,
@@ -106,6 +108,7 @@ impl Summary {
             false_alarm: String::new(),
             previous_bug: String::new(),
             mended: None,
+            explained: String::new(),
             note: String::new(),
             histories_sha256,
         }
@@ -128,30 +131,6 @@ impl Summary {
     }
 }
 
-/// The JSON files of the folder `stem`, and then the one file of that name that earlier suites wrote.
-pub(crate) fn files(results: &Path, stem: &str) -> Result<Vec<PathBuf>, FileError> {
-    let (folder, whole) = (results.join(stem), results.join(format!("{stem}.json")));
-    let mut files = Vec::new();
-    if folder.exists() {
-        for entry in fs::read_dir(&folder).map_err(records::of(&folder))? {
-            files.push(entry.map_err(records::of(&folder))?.path());
-        }
-    }
-    files.retain(|file| file.extension().is_some_and(|it| it == "json"));
-    files.sort();
-    files.extend(whole.exists().then_some(whole));
-    Ok(files)
-}
-
-/// Writes a new file with one line of JSON.
-///
-/// # Errors
-/// [`FileError`], also if the file exists.
-pub fn create(path: &Path, value: &impl Serialize) -> Result<(), FileError> {
-    let text = serde_json::to_string(value).map_err(records::of(path))? + "\n";
-    Atomic::PUBLIC.create(path, text.as_bytes()).map_err(records::of(path))
-}
-
 impl Series {
     /// All runs of `stem`, as one series for each code, oldest first. A series has the command and the
     /// floors of its newest run.
@@ -160,12 +139,11 @@ impl Series {
     /// [`FileError`].
     pub fn gather(results: &Path, stem: &str) -> Result<Vec<Self>, FileError> {
         let mut runs = Vec::new();
-        for file in files(results, stem)? {
-            let mut head = Self::read(&file)?;
+        for mut head in store::read::<Self>(results, stem)? {
             runs.extend(std::mem::take(&mut head.runs).into_iter().map(|run| (run, head.clone())));
         }
         runs.sort_by_key(|(run, _)| run.began_unix_ms);
-        // A file of an earlier suite may repeat the runs of the folder.
+        // A file of an earlier layout may repeat a run. The copy in the current layout wins.
         runs.dedup_by(|(one, _), (other, _)| one.is(other));
         let mut all: Vec<Self> = Vec::new();
         for (run, mut series) in runs {
@@ -178,37 +156,20 @@ impl Series {
         Ok(all)
     }
 
-    /// Adds a run, and returns its new file in the folder `stem`.
+    /// Adds a run to this series, and to the file of the series `stem`.
     ///
     /// # Errors
-    /// [`FileError`], also if a run has that file already.
-    pub fn add(&mut self, results: &Path, stem: &str, run: Summary) -> Result<PathBuf, FileError> {
-        let folder = results.join(stem);
-        let file = folder.join(format!("{}-{}.json", run.began_unix_ms / 1_000, run.subject.plan));
-        fs::create_dir_all(&folder).map_err(records::of(&folder))?;
-        create(&file, &Self { format: FORMAT, runs: vec![run.clone()], ..self.clone() })?;
+    /// [`FileError`].
+    pub fn add(&mut self, results: &Path, stem: &str, run: Summary) -> Result<(), FileError> {
+        let line = Self { format: FORMAT, runs: vec![run.clone()], ..self.clone() };
+        store::append(results, stem, &line)?;
         self.runs.push(run);
-        Ok(file)
+        Ok(())
     }
 
     /// The code that its first run has tested.
     pub fn code(&self) -> &str {
         self.runs.first().map_or("", |run| &run.subject.code)
-    }
-
-    /// Reads a series. A file that does not exist is an empty one.
-    ///
-    /// # Errors
-    /// [`FileError`].
-    pub fn read(path: &Path) -> Result<Self, FileError> {
-        if !path.exists() {
-            return Ok(Self { format: FORMAT, ..Self::default() });
-        }
-        let series: Self = records::read(path)?;
-        match series.format {
-            ..=FORMAT => Ok(series),
-            found => Err(FileError::Format { path: path.to_owned(), found }),
-        }
     }
 
     /// The runs that passed, since the last violation by the previous release. Only they count for the
@@ -237,5 +198,14 @@ impl Series {
         let missing = self.floors.families.iter().filter(|family| !has_hit(family));
         lacks.extend(missing.map(|family| format!("the family {family}")));
         lacks
+    }
+}
+
+#[cfg(test)]
+impl Series {
+    /// The series in the golden file of format 1, which has the oldest layout.
+    pub(crate) fn of_format_1() -> Self {
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/format-1");
+        Self::gather(&dir, "series").expect("the golden file is valid").remove(0)
     }
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use regent_checkers::Workload;
 
 use crate::releases::Sources;
-use crate::results::{Entry, Results, State};
+use crate::results::{Entry, Results, Simulation, State};
 use crate::series::{Series, Summary};
 use crate::verdict::Outcome;
 
@@ -50,62 +50,35 @@ fn sentences(parts: impl IntoIterator<Item = String>) -> String {
     Vec::from_iter(parts.map(|part| part.trim_end_matches('.').to_owned())).join(". ")
 }
 
-fn sources_of(results: &Results, entry: &Entry) -> Sources {
-    results.releases.sources(&entry.code, &entry.after)
-}
-
 /// The sources of a series, with its code.
 fn tested(results: &Results, series: &Series) -> String {
     format!("{}; code {}", results.sources_of(series).name, short(series.code()))
 }
 
-/// A row for each release, and for the other sources that have runs.
-pub(crate) fn releases(results: &Results) -> String {
-    let soaks = || results.soaks.iter().map(|(_, series)| series);
-    let simulated = || {
-        let all = results.simulations.iter();
-        all.map(|it| (results.releases.sources(&it.code, &it.after), it.role_changes))
-    };
-    let mut all: BTreeSet<_> = results.releases.all().collect();
-    all.extend(results.entries.iter().map(|entry| sources_of(results, entry)));
-    all.extend(results.mutations.iter().map(|series| results.sources_of(series)));
-    all.extend(simulated().map(|(sources, _)| sources));
-    let row = |sources: &Sources| {
-        let has_entry = |entry: &&Entry| sources_of(results, entry) == *sources;
-        let has_series = |series: &&Series| results.sources_of(series) == *sources;
-        let entries = || results.entries.iter().filter(has_entry);
-        let seconds = soaks().filter(has_series).map(|series| series.sum(|run| run.seconds));
-        let plans = entries().filter(|it| !it.is_drawn() && it.outcome == Outcome::Pass);
-        let mutants = results.mutations.iter().filter(has_series).flat_map(|series| &series.runs);
-        let rules = mutants.filter(|run| run.has_found()).map(|run| &run.subject.mutant);
-        [
-            sources.name.clone(),
-            number(seconds.map(|seconds| seconds / 60).sum()),
-            count(entries().filter(|it| it.is_drawn())),
-            count(BTreeSet::from_iter(plans.map(|it| &it.plan)).iter()),
-            count(BTreeSet::from_iter(rules).iter()),
-            number(simulated().filter(|(of, _)| of == sources).map(|(_, count)| count).sum()),
-            count(entries().filter(|it| it.has_failed())),
-            count(results.open().filter(has_entry)),
-        ]
-    };
-    let head = [
-        "sources",
-        "minutes of soaks",
-        "episodes",
-        "named plans that passed",
-        "removed rules that were noticed",
-        "simulated role changes",
-        "failed runs",
-        "still open",
-    ];
-    table(&head, all.iter().rev().map(row))
+/// The sources of one run, with its commit and its kind of build.
+fn origin(results: &Results, entry: &Entry) -> String {
+    let mut parts = vec![results.releases.sources(&entry.code, &entry.after).name];
+    if !entry.commit.is_empty() {
+        parts.push(format!("commit `{}`", entry.commit));
+    }
+    parts.extend(entry.test_build.map(|is_test| build_kind(is_test).to_owned()));
+    if !entry.transcribed_from.is_empty() {
+        parts.push(format!("transcribed from `{}`", entry.transcribed_from));
+    }
+    parts.join("; ")
 }
 
-/// The sources of one run, with its commit.
-fn origin(results: &Results, entry: &Entry) -> String {
-    let name = sources_of(results, entry).name;
-    if entry.commit.is_empty() { name } else { format!("{name}; commit `{}`", entry.commit) }
+const fn build_kind(is_test: bool) -> &'static str {
+    if is_test { "test build" } else { "release build" }
+}
+
+/// How the later runs of a failed plan or life ended. Empty if there were none.
+pub(crate) fn later_runs(outcomes: &[Outcome]) -> String {
+    if outcomes.is_empty() {
+        return String::new();
+    }
+    let passed = outcomes.iter().filter(|outcome| **outcome == Outcome::Pass).count();
+    format!("{passed} of {} passed", outcomes.len())
 }
 
 fn run(entry: &Entry) -> String {
@@ -126,20 +99,24 @@ fn verdict(entry: &Entry) -> String {
 }
 
 pub(crate) fn open(results: &Results) -> String {
-    let row = |entry| [run(entry), origin(results, entry), verdict(entry), entry.note.clone()];
-    table(&["run", "sources", "verdict", "what is known"], results.open().map(row))
+    let row = |entry: &Entry| {
+        let repeats = results.entries.iter().filter(|later| later.repeats(entry));
+        let later = later_runs(&Vec::from_iter(repeats.map(|later| later.outcome)));
+        [run(entry), origin(results, entry), verdict(entry), entry.note.clone(), later]
+    };
+    table(&["run", "sources", "verdict", "what is known", "later runs"], results.open().map(row))
 }
 
 /// The other runs that did not pass.
 pub(crate) fn closed(results: &Results) -> String {
-    let row = |entry| {
-        let state = match results.state(entry)? {
+    let row = |entry: &Entry| {
+        let state = match entry.state()? {
             State::Open => return None,
             State::Void => String::new(),
-            State::Mended(it) => format!("Mended by `{}`. {}", it.commit, it.cause),
+            State::Mended(it) => format!("Fixed by `{}`. {}", it.commit, it.cause),
+            State::Explained(cause) => format!("Explained. {cause}"),
             State::FalseAlarm(reason) => format!("A false alarm. {reason}"),
             State::PreviousBug(bug) => format!("A bug of the previous release. {bug}"),
-            State::Passed(pass) => format!("The same plan passed later: {}", origin(results, pass)),
         };
         let state = sentences([state, entry.note.clone()]);
         Some([run(entry), origin(results, entry), verdict(entry), state])
@@ -147,35 +124,18 @@ pub(crate) fn closed(results: &Results) -> String {
     table(&["run", "sources", "verdict", "state"], results.entries.iter().filter_map(row))
 }
 
-pub(crate) fn transcribed(results: &Results) -> String {
-    let row = |entry: &Entry| {
-        let Entry { test_build, minutes, role_changes, outcome, note, transcribed_from, .. } =
-            entry;
-        [
-            run(entry),
-            origin(results, entry),
-            test_build.map_or("", |is_test| if is_test { "test" } else { "release" }).to_owned(),
-            minutes.map(number).unwrap_or_default(),
-            role_changes.map(number).unwrap_or_default(),
-            outcome.to_string(),
-            format!("`{transcribed_from}`"),
-            if entry.has_failed() { String::new() } else { note.clone() },
-        ]
-    };
-    let head = ["run", "sources", "build", "minutes", "role changes", "verdict", "page", "note"];
-    table(&head, results.entries.iter().filter(|it| !it.transcribed_from.is_empty()).map(row))
-}
-
-/// The soaks of past unreleased sources, or all others, with the newest sources first.
-fn soaks_of(results: &Results, is_past: bool) -> Vec<&(&'static str, Series)> {
-    let is_wanted = |(_, series): &&(_, Series)| results.sources_of(series).is_past == is_past;
-    let mut soaks = Vec::from_iter(results.soaks.iter().filter(is_wanted));
+/// The soaks, with the newest sources first. If only the failures of an earlier soak were kept, that soak is
+/// left out, because its sums would be wrong.
+fn soaks_of(results: &Results) -> Vec<&(&'static str, Series)> {
+    let is_remnant =
+        |series: &Series| results.sources_of(series).is_past && series.passed().next().is_none();
+    let mut soaks = Vec::from_iter(results.soaks.iter().filter(|(_, it)| !is_remnant(it)));
     soaks.sort_by_key(|(_, series)| std::cmp::Reverse(results.sources_of(series)));
     soaks
 }
 
-pub(crate) fn soaks(results: &Results, is_past: bool) -> String {
-    let rows = soaks_of(results, is_past).into_iter().map(|(_, it)| soak(tested(results, it), it));
+pub(crate) fn soaks(results: &Results) -> String {
+    let rows = soaks_of(results).into_iter().map(|(_, it)| soak(tested(results, it), it));
     let head = [
         "sources",
         "command",
@@ -193,7 +153,7 @@ fn soak(sources: String, series: &Series) -> [String; 8] {
     let violations = series.runs.iter().filter(|run| run.has_found()).count();
     let of_previous = series.runs.iter().filter(|run| run.blames_previous()).count();
     let build = |run: &Summary| {
-        let kind = if run.subject.test_build { "test build" } else { "release build" };
+        let kind = build_kind(run.subject.test_build);
         format!("{} ({kind})", short(&run.subject.binary_sha256))
     };
     [
@@ -214,7 +174,7 @@ fn soak(sources: String, series: &Series) -> [String; 8] {
 }
 
 pub(crate) fn episodes(results: &Results) -> String {
-    let soaks = soaks_of(results, false).into_iter();
+    let soaks = soaks_of(results).into_iter();
     let rows = soaks.flat_map(|(stem, it)| kinds(&results.sources_of(it).name, stem, it));
     table(&["sources", "soak", "layout, mode", "episodes", "minutes", "role changes", "lost"], rows)
 }
@@ -266,7 +226,10 @@ pub(crate) fn plans(results: &Results) -> String {
             format!("{} of {}", count(passes), count(all())),
         ])
     });
-    table(&["plan", "sources", "faults", "role changes", "verdict", "passes on all sources"], rows)
+    table(
+        &["plan", "sources", "faults", "role changes", "verdict", "passes in the kept runs"],
+        rows,
+    )
 }
 
 /// The runs without each rule, on the newest code that has some.
@@ -292,7 +255,7 @@ pub(crate) fn mutations(results: &Results) -> String {
         "sources",
         "runs",
         "checks that objected",
-        "noticed on all sources",
+        "noticed in the kept runs",
     ];
     table(&head, rows)
 }
@@ -303,6 +266,7 @@ fn passed(results: &Results) -> BTreeMap<Sources, Vec<&Summary>> {
     for series in results.soaks.iter().map(|(_, series)| series).chain(&results.plans) {
         passed.entry(results.sources_of(series)).or_default().extend(series.passed());
     }
+    passed.retain(|_, runs| !runs.is_empty());
     passed
 }
 
@@ -333,9 +297,16 @@ pub(crate) fn families(results: &Results) -> String {
     sums(results, "faults with evidence", rows, |run, it| run.hits.get(*it).copied())
 }
 
-/// The campaign of the newest sources, by kind of proof.
+/// The campaigns of the simulator, with the newest sources first.
 pub(crate) fn simulation(results: &Results) -> String {
-    let Some(it) = results.simulations.last() else { return "None.\n".to_owned() };
+    if results.simulations.is_empty() {
+        return "None.\n".to_owned();
+    }
+    Vec::from_iter(results.simulations.iter().rev().map(|it| campaign(results, it))).join("\n")
+}
+
+/// One campaign, by kind of proof.
+fn campaign(results: &Results, it: &Simulation) -> String {
     let floors = if it.floors_met { "met" } else { "**not met**" };
     let proofs = it.proofs.iter().map(|(proof, count)| [proof.clone(), number(*count)]);
     format!(
@@ -350,31 +321,14 @@ pub(crate) fn simulation(results: &Results) -> String {
     )
 }
 
-pub(crate) fn campaigns(results: &Results) -> String {
-    let rows = results.simulations.iter().rev().map(|it| {
-        [
-            results.releases.sources(&it.code, &it.after).name,
-            short(&it.code),
-            number(it.seeds),
-            number(it.role_changes),
-            number(it.violations),
-            if it.floors_met { "met" } else { "**not met**" }.to_owned(),
-        ]
-    });
-    table(&["sources", "code", "seeds", "role changes", "violations", "floors"], rows)
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use std::path::Path;
-
     use super::*;
 
     #[test]
     fn a_bug_of_the_previous_release_stays_in_the_table_and_needs_that_release() {
-        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/format-1/series.json");
-        let mut series = Series::read(&file).unwrap();
+        let mut series = Series::of_format_1();
         series.runs.truncate(1);
         let run = &mut series.runs[0];
         (run.outcome, run.previous_bug) = (Outcome::Violation, "It drops directives".to_owned());
@@ -396,8 +350,7 @@ mod tests {
 
     #[test]
     fn a_layout_with_only_void_episodes_has_no_row() {
-        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/format-1/series.json");
-        let mut series = Series::read(&file).unwrap();
+        let mut series = Series::of_format_1();
         let run = |plan: &str, outcome| {
             let mut run = series.runs[0].clone();
             run.subject.plan = plan.to_owned();
@@ -407,6 +360,24 @@ mod tests {
         series.runs = vec![passed.clone(), run("sites-quorum", Outcome::Void), passed];
         let rows = kinds("any", "soak-lease", &series);
         assert_eq!(rows, [["any", "lease", "zones, lease", "2", "30", "140", "1,200"]]);
+    }
+
+    #[test]
+    fn a_soak_without_a_pass_has_a_row_until_a_release_replaces_its_sources() {
+        let dir = tempfile::tempdir().unwrap();
+        let run = Series::of_format_1().runs.remove(0);
+        let failed = Summary { outcome: Outcome::Violation, after: "a".into(), ..run };
+        Series::default().add(dir.path(), "soak-quorum", failed).unwrap();
+        let results_with = |commits: &[&str]| {
+            let release = |commit| serde_json::json!({ "version": "1", "commit": commit });
+            let releases = Vec::from_iter(commits.iter().map(release));
+            crate::records::write(&dir.path().join("releases.json"), &releases).unwrap();
+            Results::read(dir.path()).unwrap()
+        };
+        assert!(soaks(&results_with(&["a"])).contains("after `a`"));
+        let replaced = results_with(&["a", "b"]);
+        assert_eq!(soaks(&replaced), "None.\n");
+        assert!(open(&replaced).contains("between `a` and `b`"));
     }
 
     #[test]

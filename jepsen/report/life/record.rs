@@ -8,10 +8,11 @@ use serde::{Deserialize, Serialize};
 use super::shape::Shape;
 use super::step::{Condition, Step};
 use crate::records::{self, FORMAT, FileError};
+use crate::store;
 use crate::verdict::Outcome;
 
-/// The folder of the published records, in `jepsen/results`.
-pub const FOLDER: &str = "lives";
+/// The series of the published records, in `jepsen/results`.
+const SERIES: &str = "lives";
 
 /// One service, and what happens to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,6 +100,12 @@ pub struct Record {
     /// Written by a maintainer: the cause in Regent, which a later commit has mended.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub mended: String,
+    /// Written by a maintainer: the commit that fixes that cause. Without it, the failure stays open.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub mended_by: String,
+    /// Written by a maintainer: the established cause of the failure, and why that cause needs no fix.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub explained: String,
     /// Written by a maintainer: what is known of a failure that stays open.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub known: String,
@@ -141,15 +148,22 @@ impl Record {
     /// # Errors
     /// [`FileError`].
     pub fn published(results: &Path) -> Result<Vec<Self>, FileError> {
-        let files = std::fs::read_dir(results.join(FOLDER)).into_iter().flatten().flatten();
-        let mut all = files.map(|file| Self::read(&file.path())).collect::<Result<Vec<_>, _>>()?;
+        let mut all: Vec<Self> = store::read(results, SERIES)?;
         all.sort_by_key(|record| (record.began, record.life.seed));
+        // A file of the earlier layout may repeat a record. The copy in the current layout wins.
+        all.dedup_by(|one, other| {
+            (one.began, &one.program, &one.life, &one.found, &one.broken)
+                == (other.began, &other.program, &other.life, &other.found, &other.broken)
+        });
         Ok(all)
     }
 
-    /// The stem of its file.
-    pub fn name(&self) -> String {
-        format!("{}-{}", self.began, self.life.seed)
+    /// Adds it to the published records.
+    ///
+    /// # Errors
+    /// [`FileError`].
+    pub fn publish(&self, results: &Path) -> Result<(), FileError> {
+        store::append(results, SERIES, self)
     }
 
     /// Its verdict.
