@@ -10,11 +10,11 @@ mod sites;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::{Parser, ValueEnum};
 use parking_lot::Mutex;
+use regent_test_support::for_each_seed;
 
 /// How much of the product is simulated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -94,6 +94,14 @@ struct Args {
     jobs: Option<usize>,
 }
 
+impl Args {
+    /// The number of threads. A trace uses only one, so that the lines of different seeds do not interleave.
+    fn threads(&self) -> usize {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        if self.trace { 1 } else { self.jobs.unwrap_or(cores) }
+    }
+}
+
 /// The arguments that a campaign sets by itself.
 const CHOSEN_BY_CAMPAIGN: [&str; 9] =
     ["seeds", "from", "seconds", "class", "profile", "aim", "mode", "safety_only", "trace"];
@@ -150,23 +158,9 @@ fn main() -> ExitCode {
         trace: args.trace,
         mutant,
     };
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let jobs = if args.trace { 1 } else { args.jobs.unwrap_or(cores) };
-    let (next, sum) = (AtomicU64::new(0), Mutex::new(Sum::default()));
+    let sum = Mutex::new(Sum::default());
     let started = Instant::now();
-    std::thread::scope(|scope| {
-        for _ in 0..jobs {
-            scope.spawn(|| {
-                loop {
-                    let n = next.fetch_add(1, Ordering::Relaxed);
-                    if n >= args.seeds {
-                        return;
-                    }
-                    one(args.from + n, &args, &options, &sum);
-                }
-            });
-        }
-    });
+    for_each_seed(args.from, args.seeds, args.threads(), |seed| one(seed, &args, &options, &sum));
     let sum = sum.into_inner();
     let wall = started.elapsed().as_secs_f64();
     println!(
@@ -199,9 +193,7 @@ fn run_agents(args: &Args) -> ExitCode {
     let duration_ms = args.seconds.map_or(usual.duration_ms, |seconds| seconds * 1_000);
     let (class, trace) = (args.class, args.trace);
     let options = agents::Options { duration_ms, class, mutant, trace, ..usual };
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let jobs = if args.trace { 1 } else { args.jobs.unwrap_or(cores) };
-    agents::run_many(args.from, args.seeds, jobs, &options, args.mutant.as_deref())
+    agents::run_many(args.from, args.seeds, args.threads(), &options, args.mutant.as_deref())
 }
 
 fn run_databases(args: &Args) -> ExitCode {
@@ -222,12 +214,11 @@ fn run_databases(args: &Args) -> ExitCode {
         }
     };
     let mutant = mutant.and_then(|(_, mutant)| mutant);
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let jobs = if args.trace { 1 } else { args.jobs.unwrap_or(cores) };
     if let Some((file, code)) = args.campaign.clone().zip(args.code.clone()) {
         let floors =
             databases::Floors { role_changes: args.role_changes, per_proof: args.per_proof };
         let time = args.minutes.map(|minutes| Duration::from_secs(minutes.saturating_mul(60)));
+        let jobs = args.threads();
         return databases::Campaign { file, code, floors, time, mutant, jobs }.run();
     }
     let usual = databases::Options::default();
@@ -243,7 +234,7 @@ fn run_databases(args: &Args) -> ExitCode {
         trace: args.trace,
         ..usual
     };
-    databases::run_many(args.from, args.seeds, jobs, &options)
+    databases::run_many(args.from, args.seeds, args.threads(), &options)
 }
 
 fn run_sites(args: &Args) -> ExitCode {
@@ -257,9 +248,7 @@ fn run_sites(args: &Args) -> ExitCode {
     let usual = sites::Options::default();
     let duration_ms = args.seconds.map_or(usual.duration_ms, |seconds| seconds * 1_000);
     let options = sites::Options { duration_ms, mutant, trace: args.trace };
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let jobs = if args.trace { 1 } else { args.jobs.unwrap_or(cores) };
-    sites::run_many(args.from, args.seeds, jobs, &options)
+    sites::run_many(args.from, args.seeds, args.threads(), &options)
 }
 
 /// Runs one seed and adds it up. A panic in the product is a failure of the seed.

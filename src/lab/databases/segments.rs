@@ -4,7 +4,7 @@
 //! start. A dead server's segments do not say whose they are, so they are noted while it runs.
 //!
 //! The System V segment keeps a second postmaster off the data directory. It must never be removed
-//! while a process is attached. `tests/template` includes this file, so it uses only `std`.
+//! while a process is attached. `tests/support` includes this file, so it uses only `std`.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;

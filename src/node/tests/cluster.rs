@@ -11,7 +11,8 @@ use regent_rpc::convert::common::Freshness;
 use regent_rpc::pb::v1;
 use tokio::time::Instant;
 
-use super::rig::{PATIENCE, Rig, copy_dir, eventually};
+use super::files::copy_dir;
+use super::rig::{PATIENCE, Rig, eventually};
 
 fn election(name: &str) -> ElectionName {
     ElectionName::parse(name).unwrap()

@@ -8,9 +8,10 @@ use regent_core::id::NodeId;
 use regent_rpc::client::{Client, ClientOptions};
 use regent_rpc::pki;
 use regent_rpc::tls::{Tls, TlsFiles};
-use tokio::net::{TcpListener, TcpSocket};
+use tokio::net::TcpListener;
 use tokio::time::Instant;
 
+use super::port::ReservedPort;
 use crate::config::{InitialMember, Limits, Listen, Log, NodeConfig, Otlp, Place, Profile};
 use crate::run::{Node, RunError};
 use crate::testing::TempDir;
@@ -21,10 +22,7 @@ pub const PATIENCE: Duration = Duration::from_secs(20);
 /// An address that the kernel gives to no other test, also while its node is down: a socket stays bound to it
 /// until the process ends, and never listens.
 pub fn reserved_address() -> String {
-    let socket = Box::leak(Box::new(TcpSocket::new_v4().unwrap()));
-    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
-    socket.set_reuseaddr(true).unwrap();
-    socket.local_addr().unwrap().to_string()
+    Box::leak(Box::new(ReservedPort::any())).address().to_string()
 }
 
 /// Some nodes, their directories and their CA.
@@ -254,19 +252,5 @@ pub async fn eventually(what: &str, mut done: impl FnMut() -> bool) {
     while !done() {
         assert!(Instant::now() < until, "never came: {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
-
-/// Copies a directory, as an image of a disk would.
-pub fn copy_dir(from: &std::path::Path, to: &std::path::Path) {
-    std::fs::create_dir_all(to).unwrap();
-    for entry in std::fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let target = to.join(entry.file_name());
-        if entry.file_type().unwrap().is_dir() {
-            copy_dir(&entry.path(), &target);
-        } else {
-            std::fs::copy(entry.path(), target).unwrap();
-        }
     }
 }

@@ -1,10 +1,10 @@
 //! Many seeds of this depth, on all cores, added up; a failing one with the command that replays it.
 
 use std::process::ExitCode;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use parking_lot::Mutex;
+use regent_test_support::for_each_seed;
 
 use super::{Class, Options, Stats, run};
 
@@ -24,21 +24,9 @@ pub fn run_many(
     options: &Options,
     mutant: Option<&str>,
 ) -> ExitCode {
-    let (next, sum) = (AtomicU64::new(0), Mutex::new(Sum::default()));
+    let sum = Mutex::new(Sum::default());
     let started = Instant::now();
-    std::thread::scope(|scope| {
-        for _ in 0..jobs.max(1) {
-            scope.spawn(|| {
-                loop {
-                    let n = next.fetch_add(1, Ordering::Relaxed);
-                    if n >= seeds {
-                        return;
-                    }
-                    one(from + n, options, mutant, &sum);
-                }
-            });
-        }
-    });
+    for_each_seed(from, seeds, jobs, |seed| one(seed, options, mutant, &sum));
     let sum = sum.into_inner();
     let (wall, sim_s) = (started.elapsed().as_secs_f64(), sum.sim_ms as f64 / 1_000.0);
     println!(

@@ -13,9 +13,10 @@ use std::time::{Duration, Instant};
 use clap::ValueEnum;
 use parking_lot::Mutex;
 use regent_core::mutant::Mutant;
+use regent_test_support::for_each_seed;
 use serde::{Deserialize, Serialize};
 
-use super::cli::{for_each_seed, print_failure, replay, run_caught};
+use super::cli::{print_failure, replay, run_caught};
 use super::proofs::PROOFS;
 use super::{Aim, Options, Outcome, Profile};
 

@@ -1,13 +1,13 @@
 //! Many seeds of this depth, on all cores, added up; a failing one with the command that replays it.
 
 use std::process::ExitCode;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use clap::ValueEnum;
 use parking_lot::Mutex;
 use regent_core::mutant::Mutant;
 use regent_core::spec::Mode;
+use regent_test_support::for_each_seed;
 
 use super::{Options, Outcome, Stats, run};
 
@@ -47,24 +47,6 @@ pub fn run_many(from: u64, seeds: u64, jobs: usize, options: &Options) -> ExitCo
         sum.stats,
     );
     if sum.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
-}
-
-/// Calls `each` for `seeds` seeds from `from` on, in `jobs` threads.
-pub(super) fn for_each_seed(from: u64, seeds: u64, jobs: usize, each: impl Fn(u64) + Sync) {
-    let next = AtomicU64::new(0);
-    std::thread::scope(|scope| {
-        for _ in 0..jobs.max(1) {
-            scope.spawn(|| {
-                loop {
-                    let n = next.fetch_add(1, Ordering::Relaxed);
-                    if n >= seeds {
-                        return;
-                    }
-                    each(from + n);
-                }
-            });
-        }
-    });
 }
 
 /// Runs one seed. A panic is a violation.

@@ -3,18 +3,19 @@
 use std::process::ExitCode;
 use std::time::Instant;
 
+use parking_lot::Mutex;
+use regent_test_support::for_each_seed;
+
 use super::{Mutant, Options, Outcome, Stats, run};
 
 /// Runs `seeds` seeds from `from` on.
 pub fn run_many(from: u64, seeds: u64, jobs: usize, options: &Options) -> ExitCode {
-    let (started, jobs) = (Instant::now(), jobs.max(1));
-    let outcomes: Vec<Outcome> = std::thread::scope(|scope| {
-        let share = |job| (from..from + seeds).skip(job).step_by(jobs);
-        let work =
-            |job| scope.spawn(move || share(job).map(|it| one(it, options)).collect::<Vec<_>>());
-        let threads: Vec<_> = (0..jobs).map(work).collect();
-        threads.into_iter().flat_map(|it| it.join().expect("each seed catches its panic")).collect()
+    let (started, outcomes) = (Instant::now(), Mutex::new(Vec::new()));
+    for_each_seed(from, seeds, jobs, |seed| {
+        let outcome = one(seed, options);
+        outcomes.lock().push(outcome);
     });
+    let outcomes = outcomes.into_inner();
     let mut stats = Stats::new();
     for (name, count) in outcomes.iter().flat_map(|it| &it.stats) {
         *stats.entry(name).or_default() += count;

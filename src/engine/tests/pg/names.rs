@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use regent_engine::postgres::DeclaredSettings;
 use regent_engine::{ChangeError, CommitError, Engine, StartAs, SyncNames};
+use regent_template::wait;
 
 use crate::rig::{LONG, Node, Rig, any, epoch};
 
@@ -165,21 +166,16 @@ async fn who_is_shut_out_is_ended_and_refused_until_let_in_again() {
     config.host("127.0.0.1").port(primary.options.port).user("app").dbname("app");
     config.password(rig.password.reveal());
     let refused = async || config.connect(tokio_postgres::NoTls).await.is_err();
-    wait_until(async || refused().await).await;
+    wait::within(LONG, "a refused login", async || refused().await).await;
     primary.pg.shut_out(&[], &[], &handle, LONG).await.unwrap();
-    wait_until(async || !refused().await).await;
+    wait::within(LONG, "an accepted login", async || !refused().await).await;
 }
 
 async fn until_closed(client: &tokio_postgres::Client) {
-    wait_until(async || client.batch_execute("SELECT 1").await.is_err()).await;
-}
-
-async fn wait_until(mut holds: impl AsyncFnMut() -> bool) {
-    let began = std::time::Instant::now();
-    while !holds().await {
-        assert!(began.elapsed() < LONG);
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    wait::within(LONG, "the end of the session", async || {
+        client.batch_execute("SELECT 1").await.is_err()
+    })
+    .await;
 }
 
 /// PostgreSQL holds subscribers back from version 17 on. Before that, Regent must not write the setting.

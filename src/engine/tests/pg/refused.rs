@@ -1,10 +1,11 @@
 //! A living server that refuses the agent is told from one that goes down, and a commit's wait from another.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use regent_engine::{Answer, Cause, Engine, StartAs, SyncNames};
+use regent_template::wait::some_within;
 use tokio_postgres::{Client, NoTls};
 
 use crate::rig::{LONG, Node, Rig, any, epoch};
@@ -33,15 +34,8 @@ async fn dba(rig: &Rig, one: &Node, database: &str) -> Client {
 }
 
 /// Asks until it is as wanted: a reload takes a moment, and so does the end of a session.
-async fn until<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
-    let began = Instant::now();
-    loop {
-        if let Some(found) = ask().await {
-            return found;
-        }
-        assert!(began.elapsed() < LONG, "never: {what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+async fn until<T>(what: &str, ask: impl AsyncFnMut() -> Option<T>) -> T {
+    some_within(LONG, what, ask).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -16,8 +16,7 @@ use regent_engine::{
     Child as Process, Engine, MemberName, Observation, Secret, Secrets, ServerProcess, Source,
     StartAs, StartCommand, SyncNames, Upstream,
 };
-use regent_template::{Leftovers, Template};
-use tokio::net::TcpSocket;
+use regent_template::{Leftovers, ReservedPort, Template};
 use tokio_postgres::{Client, NoTls};
 
 /// Long enough for a machine that does other things too.
@@ -59,7 +58,7 @@ pub struct Node {
     pub options: Options,
     child: Option<Child>,
     leftovers: Leftovers,
-    _reservation: TcpSocket,
+    _reservation: ReservedPort,
 }
 
 pub struct Rig {
@@ -78,15 +77,6 @@ pub struct Rig {
 /// A password in the form of a random one. It is fixed, because the template has its verifier.
 fn secret(last: char) -> Secret {
     Secret::of(&format!("{}{last}", &"5ec2e7a1".repeat(8)[1..]))
-}
-
-/// Binds a free port without listening. The kernel then gives it to no other test while the server is down,
-/// and the server can still listen on it.
-fn reserve_port() -> TcpSocket {
-    let socket = TcpSocket::new_v4().unwrap();
-    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
-    socket.set_reuseaddr(true).unwrap();
-    socket
 }
 
 fn is_root() -> bool {
@@ -137,8 +127,8 @@ impl Rig {
     }
 
     pub fn node_with(&self, name: &'static str, change: impl FnOnce(&mut Options)) -> Node {
-        let reservation = reserve_port();
-        let port = reservation.local_addr().unwrap().port();
+        let reservation = ReservedPort::any();
+        let port = reservation.address().port();
         let mut options = Options::new(self.base.join(name), port);
         options.run_as = Some(USER.to_owned());
         options.passfile = self.base.join("pass");

@@ -3,9 +3,6 @@
 //! All copies have one system identifier. A test that needs a second cluster makes that one itself.
 //! [`Leftovers`] cleans up after the servers that a test without a lab has killed.
 
-#[path = "../../src/lab/databases/segments.rs"]
-pub mod segments;
-
 use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io;
@@ -14,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
 
-use segments::Segments;
+use crate::segments::Segments;
 
 /// A stored set of files.
 pub struct Template<'a> {
