@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use regent_core::command::Expect;
 use regent_core::id::{ElectionName, Locality};
@@ -13,6 +13,7 @@ use regent_lab::{Connections, Lab, Plan, Profile, View};
 use regent_rpc::client::{CallError, Client, ClientOptions};
 use regent_rpc::convert::common::Freshness;
 use regent_rpc::tls::{Tls, TlsFiles};
+pub use regent_test_support::copy_dir;
 
 use crate::database::timeouts::patience;
 
@@ -43,20 +44,6 @@ impl Scratch {
 impl Drop for Scratch {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.0);
-    }
-}
-
-/// Copies a directory with all that is in it; `to` is made when it is missing.
-pub fn copy_dir(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).unwrap();
-    for entry in std::fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let target = to.join(entry.file_name());
-        if entry.file_type().unwrap().is_dir() {
-            copy_dir(&entry.path(), &target);
-        } else {
-            std::fs::copy(entry.path(), target).unwrap();
-        }
     }
 }
 
@@ -227,13 +214,8 @@ pub async fn until(what: &str, holds: impl AsyncFnMut() -> bool) {
 }
 
 /// The same for a condition that takes longer by design. A relaxed lab waits longer than `limit`.
-pub async fn within(limit: Duration, what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let limit = patience(limit);
-    let deadline = Instant::now() + limit;
-    while !holds().await {
-        assert!(Instant::now() < deadline, "{what} did not come within {limit:?}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+pub async fn within(limit: Duration, what: &str, holds: impl AsyncFnMut() -> bool) {
+    regent_test_support::wait::within(patience(limit), what, holds).await;
 }
 
 pub fn election(name: &str) -> ElectionName {

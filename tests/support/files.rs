@@ -1,6 +1,4 @@
 //! Copies of directories, for tests that restore an old image of a disk.
-//!
-//! The tests of `regent-node` include this file, so it uses only `std`.
 
 use std::fs;
 use std::path::Path;

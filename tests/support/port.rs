@@ -1,6 +1,4 @@
 //! A loopback port that stays reserved for a test while its server is down.
-//!
-//! The tests of `regent-node` include this file, so it uses only `std` and tokio.
 
 use std::net::SocketAddr;
 

@@ -8,7 +8,7 @@ use nix::unistd::{User, geteuid};
 use regent_fencer::Fencer;
 use regent_fencer::receipt::{ExitStatus, Proof, Reason};
 use regent_fencer::wire::{Bound, Notice, Phase, StartCommand, StopMode, Target};
-use regent_template::Leftovers;
+use regent_test_support::Leftovers;
 
 use crate::rig::{LONG, Rig, arm, in_ms, late_ms, proof_of, signal, wait};
 

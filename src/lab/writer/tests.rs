@@ -36,7 +36,8 @@ impl Server {
             sites: false,
             cutovers: Default::default(),
         };
-        let ground = Ground::survey(&wanted).expect("PostgreSQL: scripts/setup installs it");
+        let ground =
+            Ground::survey(&wanted).expect("PostgreSQL: scripts/install/setup installs it");
         let dir = std::env::temp_dir().join(format!("regent-writer-{}-{what}", std::process::id()));
         std::fs::create_dir_all(&dir).unwrap();
         std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o700)).unwrap();

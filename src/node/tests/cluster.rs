@@ -9,9 +9,9 @@ use regent_core::id::{ElectionName, NodeId, Nonce, Revision};
 use regent_rpc::client::{CallErrorKind, CampaignOptions, Session, SessionOptions};
 use regent_rpc::convert::common::Freshness;
 use regent_rpc::pb::v1;
+use regent_test_support::copy_dir;
 use tokio::time::Instant;
 
-use super::files::copy_dir;
 use super::rig::{PATIENCE, Rig, eventually};
 
 fn election(name: &str) -> ElectionName {

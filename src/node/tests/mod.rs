@@ -17,10 +17,3 @@ mod routes;
 mod services;
 mod timing;
 mod unfinished;
-
-// These are included by path, because a new dependency in the manifest would change the output of
-// `scripts/code-hash`, which identifies the code of published test results.
-#[path = "../../../tests/support/files.rs"]
-mod files;
-#[path = "../../../tests/support/port.rs"]
-mod port;

@@ -8,10 +8,10 @@ use regent_core::id::NodeId;
 use regent_rpc::client::{Client, ClientOptions};
 use regent_rpc::pki;
 use regent_rpc::tls::{Tls, TlsFiles};
+use regent_test_support::ReservedPort;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
-use super::port::ReservedPort;
 use crate::config::{InitialMember, Limits, Listen, Log, NodeConfig, Otlp, Place, Profile};
 use crate::run::{Node, RunError};
 use crate::testing::TempDir;

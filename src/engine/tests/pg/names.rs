@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use regent_engine::postgres::DeclaredSettings;
 use regent_engine::{ChangeError, CommitError, Engine, StartAs, SyncNames};
-use regent_template::wait;
+use regent_test_support::wait;
 
 use crate::rig::{LONG, Node, Rig, any, epoch};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use regent_engine::{Answer, Cause, Engine, StartAs, SyncNames};
-use regent_template::wait::some_within;
+use regent_test_support::wait::some_within;
 use tokio_postgres::{Client, NoTls};
 
 use crate::rig::{LONG, Node, Rig, any, epoch};

@@ -16,7 +16,7 @@ use regent_engine::{
     Child as Process, Engine, MemberName, Observation, Secret, Secrets, ServerProcess, Source,
     StartAs, StartCommand, SyncNames, Upstream,
 };
-use regent_template::{Leftovers, ReservedPort, Template};
+use regent_test_support::{Leftovers, ReservedPort, Template};
 use tokio_postgres::{Client, NoTls};
 
 /// Long enough for a machine that does other things too.
