@@ -87,6 +87,7 @@ soak: ## each named plan, and random faults against real processes for HOURS in 
 campaign: ## 100,000 role changes in the simulator, and 10,000 for each kind of proof
 	scripts/install/need-rust
 	cargo build --locked --config .cargo/optimised.toml --workspace --bins --test tidy
+	mkdir -p jepsen/results/simulation
 	target/debug/regent-sim --depth databases --code "$$(scripts/code-hash)" \
 	  --campaign "jepsen/results/simulation/$$(cat tests/previous)-$$(scripts/code-hash).json"
 	jepsen/run evidence
