@@ -304,7 +304,7 @@ async fn former_primary(cluster: &Cluster, service: &str, what: &str) -> Outcome
     };
     let Some(standby) = seen.instances.iter().find(streams) else { return Ok(Some(role.holder)) };
     if role.lapsed.is_empty() {
-        // The coordinators would give the same answer, unless the lease expired before the request reached them.
+        // The coordinators would give the same answer, unless the lease expired before they were asked.
         let by = reason!(lease_held, holder = role.holder);
         let in_use = Rejection::InUse { what: "service".to_owned(), name: service.to_owned(), by };
         return Err(from_status(what, "the coordinators", &rejected(&in_use)));
