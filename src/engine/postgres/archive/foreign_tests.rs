@@ -64,6 +64,22 @@ fn an_earlier_restore_in_place_is_not_taken_for_a_second_service() {
     }
 }
 
+/// The service's last commit, at second 590, falls among those that set up the staged copy.
+#[test]
+fn nor_is_it_if_the_service_stopped_right_after_the_copy_was_set_up() {
+    let restored = |setup: &str| {
+        // Each standby's clone ends two segments.
+        let clones = (6..=9).map(|n| format!("\nwal 7 00000004000000000000000{n} 700"));
+        let rest = clones.collect::<String>() + "\nwal 7 00000004000000000000000A 700 stop 660 690";
+        let staged = COPY.replace("580 600 610 620 630 690", &format!("589 {setup}{rest}"));
+        route(&format!("{FAILOVER}\n{staged}"), None, None)
+    };
+    let found = restored("591 591 591 591 592");
+    assert!(found.as_ref().is_ok_and(|it| it.starts_with("one on 4")), "{found:?}");
+    let question = restored("591 610 620 630 640").expect_err("it ran on before its restart");
+    assert!(question.starts_with("two histories went on at the same time"), "{question}");
+}
+
 #[test]
 fn a_foreign_timeline_is_reported_beyond_the_next_promotion_until_it_is_accepted() {
     let (archive, none) = (catalog(&format!("{FAILOVER}\n{COPY}")), BTreeSet::new());

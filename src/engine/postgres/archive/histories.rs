@@ -19,6 +19,11 @@ pub(super) const BACKUP_SLACK_MS: u64 = 60_000;
 
 /// The staged copy of a restore commits no more often than this between the stop of the service and its own.
 const HANDOVER_COMMITS: usize = 3;
+/// The service commits every few seconds until it stops. So its last commit can precede those that set up
+/// the staged copy, but by no more than this.
+const HANDOVER_SETUP_MS: u64 = 10_000;
+/// The staged copy writes at most this many segments before it stops. Each standby's clone ends two of them.
+const HANDOVER_SEGMENTS: usize = 64;
 
 /// A primary that is cut off can write commits until its lease ends, although a standby has been promoted.
 /// A server that commits for longer than this after a promotion was not replaced by it.
@@ -82,9 +87,8 @@ struct Activity {
     /// So it may be the staged copy of a restore, which commits a few times while the service is still on
     /// its former history.
     is_brief: bool,
-    /// The server of `after` stopped right after that commit, and then started again. The staged copy of a
-    /// restore does that when it replaces the service, whereas a second service keeps running.
-    hands_over: bool,
+    /// The marks that follow `after` in its segment, and the place of the next segment in `numbers`.
+    rest: (Vec<Mark>, usize),
 }
 
 impl From<WallMs> for Time {
@@ -200,26 +204,30 @@ impl Branch {
         seen.is_brief =
             (seen.has_stop || later.contains(&Mark::Stop) || self.may_stop_in(next, reader).await)
                 && (has_started || found > 0 && self.may_stop_in(found - 1, reader).await);
-        seen.hands_over = seen.ran() && self.restarts_after(later, next, reader).await;
+        seen.rest = (later, next);
         Ok(seen)
     }
 
-    /// Whether the marks, continued by the segments from the place `next` of `numbers`, begin with a restart.
+    /// Whether the server stopped soon after `moment`, and then started again. The staged copy of a restore
+    /// does that when it replaces the service, whereas a second service keeps running.
     async fn restarts_after(
         &self,
-        mut marks: Vec<Mark>,
-        next: usize,
+        moment: &Time,
+        (mut marks, next): (Vec<Mark>, usize),
         reader: &mut dyn Reader,
     ) -> bool {
-        // The record of a stop begins a new segment, and the next commit may be in the one after that.
-        let mut numbers = self.numbers.iter().skip(next).take(3);
+        let Some(moment) = times::from_rfc_3339(&moment.0) else { return false };
+        let setup_ends = Time::from(WallMs(moment.0 + HANDOVER_SETUP_MS));
+        let is_late = |mark: &&Mark| !matches!(mark, Mark::Commit(time) if *time <= setup_ends);
+        let mut numbers = self.numbers.iter().skip(next).take(HANDOVER_SEGMENTS);
         loop {
-            match marks.iter().take(HANDOVER_COMMITS + 1).position(|it| *it == Mark::Stop) {
-                Some(at) if marks[at..].iter().any(|it| matches!(it, Mark::Commit(_))) => {
-                    return true;
-                }
-                None if marks.len() > HANDOVER_COMMITS => return false,
-                _ => {}
+            let stop = marks.iter().position(|it| *it == Mark::Stop).unwrap_or(marks.len());
+            let (running, stopped) = marks.split_at(stop);
+            if running.iter().filter(is_late).count() > HANDOVER_COMMITS {
+                return false;
+            }
+            if stopped.iter().any(|it| matches!(it, Mark::Commit(_))) {
+                return true;
             }
             let Some(number) = numbers.next() else { return false };
             let Ok(more) = reader.marks(self, *number).await else { return false };
@@ -241,19 +249,19 @@ impl Branch {
         let may_be_foreign = !self.is_live
             && rival.system == self.system
             && (rival.rank() < self.rank() || theirs.after.is_none());
-        if theirs.before.is_none() || !(is_later_end || may_be_foreign) {
+        let Some(last) = theirs.before.as_ref().filter(|_| is_later_end || may_be_foreign) else {
+            return false;
+        };
+        let Ok(then) = self.activity(Some(last), reader).await else { return true };
+        if !then.ran() || then.before == theirs.before {
             return false;
         }
-        let Ok(then) = self.activity(theirs.before.as_ref(), reader).await else { return true };
         let is_staged = match is_later_end {
             // The staged copy of a restore to before an upgrade always runs beside a later system.
             true => then.is_brief && rival.system != self.system,
-            false => then.hands_over,
+            false => self.restarts_after(last, then.rest, reader).await,
         };
-        then.ran()
-            && then.before != theirs.before
-            && !is_staged
-            && !self.has_replaced(rival, reader).await
+        !is_staged && !self.has_replaced(rival, reader).await
     }
 
     /// Whether this branch left the history of `rival` by a failover, and `rival` stopped soon afterwards.
