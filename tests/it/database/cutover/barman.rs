@@ -11,7 +11,7 @@ use regent_core::spec::Mode;
 
 use super::conformance;
 use super::restores::{archived, drill};
-use super::site::{Site, program, well};
+use super::site::{Site, program, programs, well};
 use crate::cluster::until;
 
 const HOOK: &str = include_str!("../../../../deploy/hooks/barman");
@@ -57,8 +57,8 @@ impl Minio {
     }
 }
 
-/// `None` after a note that MinIO cannot be had.
-async fn up(what: &str) -> Option<(Site, Minio)> {
+/// `None` after a note that MinIO cannot be had. `more` is added to each table `[postgres]`.
+async fn up(what: &str, more: &str) -> Option<(Site, Minio)> {
     let out =
         Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/need-barman")).output().unwrap();
     eprint!("{}", String::from_utf8_lossy(&out.stderr));
@@ -68,16 +68,21 @@ async fn up(what: &str) -> Option<(Site, Minio)> {
         let store = dir.ancestors().map(|it| it.join("store")).find(|it| it.exists()).unwrap();
         minio.get_or_init(|| Minio::start(server.trim(), &store));
         let line = text.lines().find(|it| it.starts_with("program")).unwrap();
-        text.replace(line, &format!("program = {}", program(&store)))
+        let text = text.replace(line, &format!("program = {}", program(&store)));
+        text.replace("[postgres]\n", &format!("[postgres]\n{more}\n"))
     });
     let site = site.await;
     until("MinIO", async || site.backup(0, &["--list"]).status.success()).await;
     Some((site, minio.into_inner()?))
 }
 
+/// No other lab upgrades a service that has an archive, because Debian's pgBackRest is too old for
+/// PostgreSQL 18.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_hook_conforms_and_a_backup_that_barman_took_by_itself_is_restored() {
-    let Some((site, minio)) = up("barman").await else { return };
+async fn the_hook_conforms_continues_an_archive_of_barman_and_outlasts_an_upgrade() {
+    let Some(newer) = programs("18") else { return };
+    let more = format!("other_bin_dirs = [{newer:?}]");
+    let Some((site, minio)) = up("barman-upgrade", &more).await else { return };
     let at = site.rig.redundant().await;
     conformance::passes(&site);
 
@@ -104,11 +109,24 @@ async fn the_hook_conforms_and_a_backup_that_barman_took_by_itself_is_restored()
     fs::remove_dir_all(site.store().join("repo/archive/pg/orders/regent-system")).unwrap();
     let report = drill(&site, "SELECT n = 1 FROM t", 600_000);
     assert_eq!(report["outcome"], "passed", "{report}");
+
+    well(&site.database("upgrade", "--to 18 --yes --reason newer"));
+    let at = site.rig.redundant().await;
+    well(&site.backup(at, &[]));
+    let listed = well(&site.backup(at, &["--list"]));
+    assert!(listed.contains("PostgreSQL 18") && listed.contains("does not lead to"), "{listed}");
+    well(&site.database("back", "--yes --reason slower"));
+    let at = site.rig.redundant().await;
+    well(&site.backup(at, &[]));
+    site.sql(at, "INSERT INTO t VALUES (2)").await;
+    archived(&site, at).await;
+    let report = drill(&site, "SELECT sum(n) = 3 FROM t", 600_000);
+    assert_eq!(report["outcome"], "passed", "{report}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_over_a_switchover_brings_deleted_rows_back() {
-    let Some((site, _minio)) = up("barman-restore").await else { return };
+    let Some((site, _minio)) = up("barman-restore", "").await else { return };
     let first = site.rig.redundant().await;
     well(&site.backup(first, &[]));
     site.sql(first, "CREATE TABLE t AS SELECT generate_series(1, 500) n").await;

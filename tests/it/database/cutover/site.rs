@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use regent_core::spec::Mode;
 use regent_lab::databases::{SERVICE, start_agent};
@@ -136,7 +136,15 @@ impl Site {
             .args(["agent", "backup", "--config"])
             .arg(self.rig.instances()[at].config())
             .args(words);
-        tokio::task::block_in_place(|| command.output().unwrap())
+        tokio::task::block_in_place(|| {
+            let out = command.output().unwrap();
+            // The end of a backup is rounded up to a second, and a restore refuses any moment before it.
+            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+            if words.is_empty() {
+                std::thread::sleep(Duration::from_millis(u64::from(1_000 - now.subsec_millis())));
+            }
+            out
+        })
     }
 
     /// Runs SQL as the superuser in the application's database, and returns the last value.

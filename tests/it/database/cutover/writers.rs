@@ -14,6 +14,7 @@ use super::new_service::NewService;
 use super::restores::{archived, drill, in_archive};
 use super::site::{Site, give, refused, said, well};
 use crate::cluster::{until, within};
+use crate::database::upkeep::apply;
 
 /// The builder watches the archive for up to 90 s, and the agent lists it once a minute.
 const LONG: Duration = Duration::from_secs(150);
@@ -119,6 +120,9 @@ async fn a_service_that_was_just_lost_is_restored_under_its_name_without_approva
 #[tokio::test(flavor = "multi_thread")]
 async fn a_segment_with_other_content_ends_the_window_also_after_a_switchover() {
     let (site, at) = Site::with_backup("conflicting-segment").await;
+    // A segment that ends after the conflict is not archived, and the refusals below would name that gap.
+    well(&apply(&site.rig, "[postgresql.parameters]\narchive_timeout = 900", &[]).await);
+    until("the setting", async || site.sql(at, "SHOW archive_timeout").await == "15min").await;
     site.sql(at, "SELECT pg_sleep(2)").await;
     let clean = site.moment(at).await;
     for _ in 0..3 {
