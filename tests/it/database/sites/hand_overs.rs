@@ -56,12 +56,9 @@ async fn old_snapshots_are_refused(pair: &Pair) {
 /// The other writers do not wait for a long transaction: the gate stays open.
 async fn a_long_writer_refuses_it(pair: &Pair) {
     let batch = pair.app(EU).await;
-    batch
-        .batch_execute(
-            "BEGIN; INSERT INTO orders (part, token) VALUES (1, 'batch'); SELECT pg_sleep(0.5)",
-        )
-        .await
-        .unwrap();
+    let begin = "BEGIN; INSERT INTO orders (part, token) VALUES (1, 'batch')";
+    let seconds = Pair::drain().as_secs_f64();
+    batch.batch_execute(&format!("{begin}; SELECT pg_sleep({seconds})")).await.unwrap();
     let refused = pair.try_move("emea", US);
     assert!(
         refused.status.code() == Some(1) && said(&refused).contains("drain_ms"),

@@ -91,9 +91,13 @@ impl Pair {
         Some(pair)
     }
 
-    /// Declares the pair. A hand-over is refused if a transaction stays open for longer than `drain_ms`.
+    /// A hand-over is refused if a transaction has been open for longer than this.
+    pub fn drain() -> Duration {
+        patience(Duration::from_millis(500))
+    }
+
     pub fn declare(&self, text: &str) {
-        let drain_ms = patience(Duration::from_millis(500)).as_millis();
+        let drain_ms = Self::drain().as_millis();
         let file = self.rig.cluster.scratch.path().join("shop.toml");
         std::fs::write(&file, format!("drain_ms = {drain_ms}\n{text}")).unwrap();
         self.verb(&["services", "apply", "-f", file.to_str().unwrap()]);
