@@ -6,7 +6,7 @@
 //!
 //! # Map
 //!
-//! - [`id`], [`time`], [`limits`]: the words and the bounds.
+//! - [`id`], [`time`], [`limits`]: identifiers, units of time and size limits.
 //! - [`command`], [`reply`], [`effect`]: the whole vocabulary between core and shells.
 //! - [`mod@reason`]: refusals, verdicts and outcomes as codes with fields, and their sentences.
 //! - [`spec`]: what a service may be declared as, and how a wrong one is refused.
@@ -15,7 +15,7 @@
 //! - [`state`]: `State::apply(entry) -> Applied`, the replicated state machine.
 //! - [`lease`]: the clocks of holders (C1) and nodes (C2, C3), half-dead links (C5), skew (C9).
 //! - [`role`]: the words of a role change: positions, sets, directives, receipts, observations.
-//! - [`decide`]: what the leader proposes by itself: the expiry of leases (C4, C8), role changes.
+//! - [`decide`]: what the leader proposes automatically: the expiry of leases (C4, C8), role changes.
 //! - [`agent`]: the sidecar of an instance: the next step, as a function of what it knows.
 //! - [`site`]: the words between the log and the two sites of an active-active database.
 //! - [`route`]: where clients are sent: configurations for routers.
