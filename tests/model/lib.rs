@@ -15,7 +15,8 @@
 //! mode, K7 and K8, and [`rpo`] the hard RPO, H7 and H8. [`outside`] is section O, and [`sessions`] is Q6.
 //! [`volatile`] and [`singleton`] are lease mode for engines behind drivers, N1 to N14.
 //! [`restore`] is the promotion of a standby after a restore of the coordinators, G1 and G2, and
-//! [`later_primary`] is G4.
+//! [`later_primary`] is G4. [`maintenance`] has the pause and the grace period of a stopped agent, E5 and E6,
+//! and [`restart`] the hold that survives a restart of the agent, K10.
 
 pub mod certificate;
 pub mod container;
@@ -24,10 +25,12 @@ pub mod hold;
 pub mod last_copy;
 pub mod later_primary;
 pub mod lease;
+pub mod maintenance;
 pub mod outside;
 pub mod partitions;
 pub mod permits;
 pub mod rest;
+pub mod restart;
 pub mod restore;
 pub mod role_change;
 pub mod rpo;

@@ -14,10 +14,12 @@ use crate::hold::{self, Hold};
 use crate::last_copy::{self, LastCopy};
 use crate::later_primary::{self, LaterPrimary};
 use crate::lease::{self, Lease};
+use crate::maintenance::{self, Maintenance};
 use crate::outside::{self, Outside};
 use crate::partitions::{self, Partitions};
 use crate::permits::{self, Permits};
 use crate::rest::{self, Outage, Rest};
+use crate::restart::{self, Restart};
 use crate::restore::{self, Restore};
 use crate::role_change::{self, Bounds, RoleChange, S1, S2};
 use crate::rpo::{self, Rpo};
@@ -81,6 +83,27 @@ fn each_rule_of_leases_is_needed() {
 fn what_a_certificate_holds_open_closes_in_time() {
     let model = Certificate::default();
     assert!(holds(model, &model) > 10_000);
+}
+
+#[test]
+fn a_primary_runs_safely_without_its_agent_and_each_rule_for_that_is_needed() {
+    let model = Maintenance::default();
+    assert!(holds(model, &model) > 1_000);
+    for (rule, property) in maintenance::Rule::ALL {
+        breaks(Maintenance { off: Some(rule) }, &rule, property);
+    }
+}
+
+#[test]
+fn a_hold_survives_a_restart_of_the_agent_and_each_rule_for_that_is_needed() {
+    for changes_limit in [false, true] {
+        let model = Restart { changes_limit, off: None };
+        assert!(holds(model, &model) > 1_000);
+    }
+    for rule in restart::Rule::ALL {
+        let changes_limit = rule == restart::Rule::EndIsAbsolute;
+        breaks(Restart { changes_limit, off: Some(rule) }, &rule, restart::ONE);
+    }
 }
 
 #[test]
