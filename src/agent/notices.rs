@@ -2,6 +2,7 @@
 
 use regent_core::agent::machine::{Notice, ServerEnd};
 use regent_core::drill::Fault;
+use regent_core::limits::AGENT_GRACE_MS;
 use regent_core::role::condition::ConditionKind;
 
 pub(crate) fn log(notice: Notice) {
@@ -35,8 +36,15 @@ pub(crate) fn log(notice: Notice) {
         Notice::Paused(pause) => {
             tracing::info!(
                 %pause,
-                "the service is paused; the primary keeps running after its lease ends"
+                "the service is paused; the primary keeps running without its agent or the coordinators"
             );
+        }
+        Notice::Grace => tracing::warn!(
+            seconds = AGENT_GRACE_MS / 1_000,
+            "the primary's agent stops; the fencer kills the server unless the agent is back in time"
+        ),
+        Notice::ContinuesFromRecord => {
+            tracing::info!("using the stored policy of this primary until a coordinator answers");
         }
         Notice::Drilled(Fault::Kill) => {
             tracing::warn!(fault = "kill", "a drill orders a fault; killing the postmaster");

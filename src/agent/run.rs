@@ -27,9 +27,8 @@ use crate::status::Status;
 
 /// After this time the orderly stop of a standby, at the shutdown of its host, ends in a kill.
 const STOP_WITHIN: Duration = Duration::from_secs(30);
-/// The agent of a resting primary waits at most so long for one more renewal before it exits. So its next
-/// start has nearly a whole lease to take over.
-const LAST_RENEWAL: Duration = Duration::from_millis(500);
+/// An agent that exits waits at most this long for its fencer to take the last deadline.
+const FENCER_WITHIN: Duration = Duration::from_millis(500);
 
 /// The machine, and the means to carry out its effects.
 pub(crate) struct Agent {
@@ -86,22 +85,13 @@ impl Agent {
     ) -> Result<(), StartError> {
         let tick = tokio::time::sleep(Duration::ZERO);
         tokio::pin!(stop, tick);
-        let (mut ends, mut stopped_at) = (None, None);
+        let mut is_stopping = false;
         while let Some(wake) = self.wake {
             tick.as_mut().reset(wake);
             let event = tokio::select! {
-                () = &mut stop, if ends.is_none() => {
-                    let rests = self.machine.leads() && self.machine.commits_seldom();
-                    ends = Some(Instant::now() + if rests { LAST_RENEWAL } else { Duration::ZERO });
-                    stopped_at = rests.then(regent_fencer::clock::now);
-                    Event::Called
-                }
-                Some(()) = async move { tokio::time::sleep_until(ends?).await; Some(()) } => {
-                    // The next start of the agent takes the lease over.
-                    if let Some(session) = self.link.session.as_ref().filter(|_| self.machine.leads()) {
-                        session.abandon();
-                    }
-                    return Ok(());
+                () = &mut stop, if !is_stopping => {
+                    is_stopping = true;
+                    Event::AgentStops
                 }
                 Some(()) = shutdown.recv() => {
                     if let Some(postgres) = self.server.postgres() {
@@ -115,18 +105,16 @@ impl Agent {
                 () = self.sights.news() => Event::Sensed(Sense::NeighbourChanged),
                 () = &mut tick => Event::Tick,
             };
-            // This is read before the machine's turn, which passes the renewal on to the fencer.
-            let is_renewed = stopped_at.take_if(|at| self.is_renewed_since(*at)).is_some();
             self.drive(event);
+            if self.machine.may_exit() {
+                self.leave_running().await;
+                return Ok(());
+            }
             let is_idle = self.step.as_ref().is_none_or(|it| it.is_finished());
             // A new start would forget a SIGTERM.
-            if is_idle && ends.is_none() && self.replaces_fencer() {
+            if is_idle && !is_stopping && self.replaces_fencer() {
                 tracing::info!("the fencer is outdated; starting the agent again to replace it");
                 return Err(StartError::FencerOutdated);
-            }
-            if is_renewed && let Some(latest) = ends.replace(Instant::now()) {
-                // The fencer answers in order, so it has the new deadline when it answers this.
-                let _ = tokio::time::timeout_at(latest, self.guard.look()).await;
             }
             if let Some(news) =
                 self.server.postgres().and_then(|it| it.look_after_site(&self.machine))
@@ -160,10 +148,13 @@ impl Agent {
         self.sights.aim(&knocker, &neighbours.collect(), &self.beat);
     }
 
-    /// Whether the nodes have acknowledged a renewal that was sent after `at`.
-    fn is_renewed_since(&self, at: Reading) -> bool {
-        let session = self.link.session.as_ref().map(|it| it.facts(self.machine.grant()));
-        session.and_then(|it| it.renewed_at).is_some_and(|sent| at.is_before(sent))
+    /// Leaves the server to its fencer, and the lease to the next start of the agent.
+    async fn leave_running(&mut self) {
+        if self.machine.leads() {
+            // The fencer answers in order, so it has the last deadline when it answers this.
+            let _ = tokio::time::timeout(FENCER_WITHIN, self.guard.look()).await;
+            self.link.session.iter().for_each(SessionLease::abandon);
+        }
     }
 
     /// Gives the machine an event, and then the answers to its effects.

@@ -100,10 +100,10 @@ pub enum Command {
     Approve(command::approvals::Approve),
     /// Deny an approval request
     Deny(command::approvals::VoteArgs),
-    /// Stop Regent from acting on a service, for maintenance
-    Pause(command::role_change::Pause),
+    /// Turn off automatic failover, so that agents and coordinators can be stopped for maintenance
+    Pause(command::pause::Args),
     /// End a pause
-    Resume(command::role_change::Pause),
+    Resume(command::pause::Args),
     /// Set times in which Regent asks approvers instead of failing over
     #[command(subcommand)]
     Freeze(command::windows::Verb),

@@ -7,7 +7,7 @@ use crate::command::approvals::VerbOrVote;
 use crate::command::{
     access, agent, approvals, audit, backup, bench, completions, console, database, demo, deploy,
     doctor, drill, driver, election, evacuate, explain, haproxy_sync, instances, internal, lab,
-    members, notify, operations, partitions, pgbouncer_sync, pki, recover, recovery, report,
+    members, notify, operations, partitions, pause, pgbouncer_sync, pki, recover, recovery, report,
     restore, role_change, routes, server, services, simulate, status, takeover, verify, wait,
     windows, work,
 };
@@ -62,8 +62,8 @@ pub fn dispatch(context: &Context, command: Command) -> BoxFuture<'_, Outcome> {
             Command::Deny(args) | Command::Approvals(VerbOrVote::Deny(args)) => {
                 approvals::deny(context, args).await
             }
-            Command::Pause(args) => role_change::pause(context, args, true).await,
-            Command::Resume(args) => role_change::pause(context, args, false).await,
+            Command::Pause(args) => pause::pause(context, args).await,
+            Command::Resume(args) => pause::resume(context, args).await,
             Command::Freeze(verb) => windows::run(context, "freeze", verb).await,
             Command::Maintenance(verb) => windows::run(context, "maintenance", verb).await,
             Command::Simulate(args) => simulate::run(context, args).await,

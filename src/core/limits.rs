@@ -48,6 +48,9 @@ pub const MAX_GRANTS_PER_ENTRY: usize = 1_000;
 /// How long a ttl a new life of the cluster waits out at least before it grants anything: the usual
 /// one, and half as much again, for sessions that the state it begins with knows nothing of.
 pub const LEAST_HOLD_MS: u64 = 15_000;
+/// How long a primary may outlive an agent that was stopped on purpose, in milliseconds (protocol.md E6).
+/// A package upgrade or a restart on a busy host fits into it.
+pub const AGENT_GRACE_MS: u64 = 30_000;
 /// Longest ttl a session may ask for: one day.
 pub const MAX_TTL_MS: u64 = 86_400_000;
 /// Bytes of values that the candidates of one election may queue together: each change of an

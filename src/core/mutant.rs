@@ -65,6 +65,24 @@ pub enum Mutant {
     EndCarriesDirective,
     /// D (docs/adr/0012): a promotion takes the next number that its instance knows of.
     TimelineSetAside,
+    /// E5: the receipts of the sync set prove the end of a paused primary whose commits skip that set.
+    UnprotectedPauseAsks,
+    /// E6: a primary gets a grace period although the expiry of its lease may count as a proof.
+    GraceNeedsQuorum,
+    /// E6: the grace period begins before a renewal has told the log of it.
+    GraceAfterCommit,
+    /// E6: the next agent calls its fencer armed while that still has the long deadline.
+    WeakUntilShortened,
+    /// E6: the wait after a restore of the coordinators is shorter than the grace period.
+    RestoreAwaitsGrace,
+    /// K10: a renewal makes a promise that the record on disk does not cover.
+    RecordedFirst,
+    /// K10: the agent assumes that a failed write has left the old record on disk.
+    FailedWriteMayLand,
+    /// K10: the hold limit counts from the restart of the agent.
+    LimitOutlastsRestart,
+    /// K10: the record of an earlier server or fencer counts.
+    RecordOfSameServer,
     /// E5: a pause is obeyed below the level at which renewals can say so.
     PauseNeedsLevel,
     /// E5: the fencer loses its deadline before a renewal that names the pause is in the log.
@@ -92,6 +110,12 @@ pub enum Mutant {
     BelievedFromRound,
     /// S8: a node's routes name the holder of a lease, whatever the node believes.
     RoutesBelieve,
+    /// K9: the leader confirms a hold although the primary is fenced.
+    HeldRouteUnfenced,
+    /// K9: a confirmation lasts a whole ttl, however old the standbys' reports are.
+    HeldRouteAges,
+    /// K9: in lease mode a keepalive confirms a hold, although the witness has flushed no new WAL.
+    HeldRouteByFlush,
     /// S8 (docs/adr/0015): a planned fence waits for no router.
     RoutesFirst,
     /// V1: each stop passes the check.

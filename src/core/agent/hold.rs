@@ -10,15 +10,16 @@
 //! Under a limit the fencer always has a deadline, and none beyond the end of the hold. So the fencer needs
 //! no knowledge of the limit (docs/adr/0022).
 
+use serde::{Deserialize, Serialize};
+
 use super::Right;
-use crate::id::{RenewalNumber, Revision};
+use crate::id::RenewalNumber;
 use crate::lease::Rules;
 use crate::mutant::{Mutant, leaves_out};
-use crate::spec::Policy;
 use crate::time::{Micros, Reading};
 
 /// A hold limit. The shorter one is the lesser.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Limit {
     /// So many milliseconds.
     Ms(u64),
@@ -31,6 +32,11 @@ impl Limit {
     /// A limit as policies and renewals write it: 0 is none.
     pub const fn of_ms(ms: u64) -> Self {
         if ms == 0 { Self::None } else { Self::Ms(ms) }
+    }
+
+    /// The reverse of [`Self::of_ms`].
+    pub const fn as_ms(self) -> u64 {
+        if let Self::Ms(ms) = self { ms } else { 0 }
     }
 }
 
@@ -55,9 +61,19 @@ impl Hold {
         Self { disarmed_after: arms, ..Self::default() }
     }
 
-    /// Takes the policy and the pause of an instruction.
-    pub fn told(&mut self, policy: &Policy, paused: Option<Revision>) {
-        self.told = Limit::of_ms(if paused.is_some() { 0 } else { policy.placement.hold_limit_ms });
+    /// Takes the limit of an instruction.
+    pub fn told(&mut self, limit: Limit) {
+        self.told = limit;
+    }
+
+    /// An earlier start of the agent was bound by this limit, and had a renewal that was sent at `renewed` (K10).
+    pub fn continues(&mut self, promised: Limit, renewed: Option<Reading>) {
+        (self.promised, self.renewed) = (promised, renewed);
+    }
+
+    /// The instant from which the limit counts.
+    pub fn renewed_at(&self) -> Option<Reading> {
+        self.renewed
     }
 
     /// The lease is held by a renewal that was sent at `sent`. `promised` is [`super::Reports::promised`].
@@ -71,7 +87,8 @@ impl Hold {
         self.disarmed_after = after;
     }
 
-    fn binds(&self) -> Limit {
+    /// The limit that the agent must obey.
+    pub fn binds(&self) -> Limit {
         if leaves_out(Mutant::PromiseBinds) { self.told } else { self.told.min(self.promised) }
     }
 
@@ -123,8 +140,8 @@ pub(crate) mod tests {
 
     use super::*;
     use crate::agent::Reports;
+    use crate::id::Revision;
     use crate::role::{Armed, HolderInstant, HolderReport, MachineBoot};
-    use crate::spec::Mode;
 
     const TTL_MS: u64 = 3_000;
 
@@ -158,11 +175,10 @@ pub(crate) mod tests {
     pub fn keeps_its_word(events: &[Event]) {
         let (mut hold, mut reports) = (Hold::default(), Reports::default());
         let (mut now, mut fencer, mut end) = (Reading::at_us(1), None, None);
-        let mut policy = Policy::default_for(Mode::Quorum);
         for (number, event) in (1..).map(RenewalNumber).zip(events) {
             match *event {
                 Event::Passes(ms) => now = now.plus(Micros::from_ms(ms)),
-                Event::Told(ms) => policy.placement.hold_limit_ms = ms,
+                Event::Told(ms) => hold.told(Limit::of_ms(ms)),
                 Event::Renews(commits, answered) => {
                     let ms = reports.sent(number, now).map_or(0, |sent| sent.hold_limit_ms);
                     if commits {
@@ -175,7 +191,6 @@ pub(crate) mod tests {
                 }
                 Event::Shuts => {}
             }
-            hold.told(&policy, None);
             let certified = Some(now.plus(Micros::from_ms(TTL_MS)));
             if matches!(event, Event::Shuts) && !hold.is_limited() {
                 hold.disarmed(number);
@@ -204,15 +219,14 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_pause_suspends_the_limit_once_the_log_has_a_renewal_without_it() {
-        let (mut hold, mut policy) = (Hold::default(), Policy::default_for(Mode::Quorum));
-        policy.placement.hold_limit_ms = 9_000;
+    fn a_limit_ends_only_when_the_log_has_a_renewal_without_it() {
+        let mut hold = Hold::default();
         let now = Reading::at_us(1);
         let fencer = Some((RenewalNumber(1), now));
-        hold.told(&policy, None);
+        hold.told(Limit::Ms(9_000));
         assert_eq!(hold.bound(&Right::default(), Some(now), 250), None, "no renewal, no hold");
         assert_eq!((hold.names(None, now), hold.names(fencer, now)), (0, 9_000));
-        hold.told(&policy, Some(Revision(7)));
+        hold.told(Limit::None);
         assert_eq!((hold.names(fencer, now), hold.is_limited()), (0, true));
         hold.renewed(now, Some(Limit::None));
         assert!(!hold.is_limited());

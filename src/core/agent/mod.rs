@@ -23,6 +23,7 @@
 //! - [`outside`]: which host of an outside primary it follows (O).
 //! - [`room`]: whether a new copy fits on the disk, and what may go for it.
 //! - [`right`]: until when it may serve writes, lease (C1) or certificate (K), and be named (S8).
+//! - [`terms`]: the part of an instruction that this right depends on. [`hold_record`]: how it survives a restart (K10).
 
 pub mod calm;
 pub mod conditions;
@@ -31,6 +32,7 @@ mod done;
 mod engines;
 mod flushes;
 pub mod hold;
+pub mod hold_record;
 pub mod instruct;
 pub mod leave;
 pub mod local;
@@ -55,6 +57,7 @@ pub mod steady;
 pub mod step;
 mod step_words;
 pub mod streams;
+pub mod terms;
 #[cfg(test)]
 pub(crate) mod tests;
 pub mod world;
@@ -70,4 +73,5 @@ pub use reports::Reports;
 pub use rest::pace;
 pub use right::{Naming, Right, may_stay_shut};
 pub use step::{Step, next};
+pub use terms::Terms;
 pub use world::{Aim, Data, Halt, Lag, OnDisk, World};

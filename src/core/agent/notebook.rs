@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::hold_record::HoldRecord;
 use super::streams::StreamNames;
 use crate::id::{Epoch, Nonce, Revision};
 use crate::mutant::{Mutant, leaves_out};
@@ -43,6 +44,9 @@ pub struct Notebook {
     /// The histories of a database behind a driver. A restored log may know fewer.
     #[serde(default, skip_serializing_if = "Lineage::is_empty")]
     pub lineage: Lineage,
+    /// What the next start needs to continue a hold or a pause without the coordinators (K10).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hold: Option<Box<HoldRecord>>,
 }
 
 /// A promise, kept over restarts until a higher directive ends it.

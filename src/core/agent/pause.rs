@@ -1,5 +1,5 @@
-//! A pause, as the holder's agent obeys it in lease mode (protocol.md E5): its fencer gets no deadline,
-//! so that the primary does not end with its lease.
+//! A pause, as the holder's agent obeys it (protocol.md E5): its fencer gets no deadline, so that the primary
+//! does not end with its lease or with its agent.
 //!
 //! ```text
 //! told of pause p ──> renewals name p ──> one of them is in the log ──> disarm

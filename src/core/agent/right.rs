@@ -6,10 +6,11 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::Terms;
 use crate::id::{Epoch, RenewalNumber, Revision};
 use crate::lease::Rules;
 use crate::mutant::{Mutant, leaves_out};
-use crate::spec::{CoordinatorLoss, Mode, Policy};
+use crate::spec::Mode;
 use crate::time::{Micros, Reading};
 
 /// How long before the end of its right an instance begins to shut its clients out: its fencer ends
@@ -43,10 +44,8 @@ pub struct Right {
 /// that slipped through while it was shut is never answered, because its commits wait for standbys.
 /// In lease mode, or after a set that waits for no standby, such a session would be acknowledged after
 /// the next epoch began (S1): there the fencer's deadline stands.
-pub fn may_stay_shut(policy: &Policy, may_hold: bool) -> bool {
-    let waits = policy.mode == Mode::Quorum && may_hold;
-    policy.on_coordinator_loss == CoordinatorLoss::Hold && waits
-        || leaves_out(Mutant::ShutKeepsDeadline)
+pub fn may_stay_shut(terms: &Terms, may_hold: bool) -> bool {
+    terms.holds && terms.mode == Mode::Quorum && may_hold || leaves_out(Mutant::ShutKeepsDeadline)
 }
 
 /// For how long an agent may name its instance the primary, judged anew at each question (S8):
@@ -107,18 +106,16 @@ impl Right {
     /// no standby, so that a certificate proves nothing.
     pub fn until(
         &self,
-        policy: &Policy,
+        terms: &Terms,
         set: Option<Revision>,
         unprotected: bool,
         fence_budget_ms: u64,
         now: Reading,
     ) -> Option<Reading> {
-        let holds = policy.mode == Mode::Quorum
-            && policy.on_coordinator_loss == CoordinatorLoss::Hold
-            && !unprotected;
+        let holds = terms.certifies() && !unprotected;
         let certificate =
             self.certificate.filter(|(_, of)| holds && Some(*of) == set).map(|(sent, _)| {
-                let lasts = Rules::LAW.short(policy.ttl_ms);
+                let lasts = Rules::LAW.short(terms.ttl_ms);
                 sent.plus(lasts.saturating_sub(Micros::from_ms(fence_budget_ms)))
             });
         let ends = [self.lease, certificate, self.witnessed].into_iter().flatten();

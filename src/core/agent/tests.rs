@@ -484,12 +484,11 @@ fn without_a_right_clients_are_shut_out_and_come_back_with_it() {
 
 #[test]
 fn a_shut_primary_runs_without_a_deadline_only_where_its_commits_wait_for_standbys() {
-    let quorum = Policy::default_for(Mode::Quorum);
+    let quorum = Terms::of_policy(&Policy::default_for(Mode::Quorum));
     assert!(may_stay_shut(&quorum, true));
     assert!(!may_stay_shut(&quorum, false), "a set that waits for nobody, or a fence");
-    assert!(!may_stay_shut(&Policy::default_for(Mode::Lease), true), "S1");
-    let stop = Policy { on_coordinator_loss: crate::spec::CoordinatorLoss::Stop, ..quorum };
-    assert!(!may_stay_shut(&stop, true));
+    assert!(!may_stay_shut(&Terms { mode: Mode::Lease, ..quorum.clone() }, true), "S1");
+    assert!(!may_stay_shut(&Terms { holds: false, ..quorum }, true));
 }
 
 #[test]
@@ -521,7 +520,7 @@ fn a_lower_directive_is_refused_and_a_higher_one_frees_a_pledge() {
 
 #[test]
 fn a_certificate_counts_from_before_it_was_sent_under_its_set_and_never_after_a_fence() {
-    let policy = Policy::default_for(Mode::Quorum);
+    let policy = Terms::of_policy(&Policy::default_for(Mode::Quorum));
     let mut right = Right::default();
     let sent = Reading::at_us(1_000_000);
     right.certified(sent, Revision(5), false);
@@ -534,7 +533,7 @@ fn a_certificate_counts_from_before_it_was_sent_under_its_set_and_never_after_a_
     assert_eq!(until(&right, 5, false, 1_000_000 + lasts), None);
     assert_eq!(until(&right, 6, false, 1_100_000), None);
     assert_eq!(until(&right, 5, true, 1_100_000), None);
-    let lease = Policy::default_for(Mode::Lease);
+    let lease = Terms::of_policy(&Policy::default_for(Mode::Lease));
     assert_eq!(right.until(&lease, Some(Revision(5)), false, 250, sent), None);
     right.lease = Some(Reading::at_us(1_200_000));
     assert_eq!(until(&right, 6, true, 1_100_000), Some(Reading::at_us(1_200_000)));

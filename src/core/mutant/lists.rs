@@ -4,7 +4,7 @@ use super::Mutant;
 
 impl Mutant {
     /// The rules that the simulator and the tests of the core leave out, with their names on a command line.
-    pub const ALL: [(Self, &'static str); 124] = [
+    pub const ALL: [(Self, &'static str); 127] = [
         (Self::OutCounts, "out-counts"),
         (Self::CompleteOverSets, "complete-over-sets"),
         (Self::FreeReceipt, "free-receipt"),
@@ -42,6 +42,9 @@ impl Mutant {
         (Self::ReadersShut, "readers-shut"),
         (Self::BelievedFromRound, "believed-from-round"),
         (Self::RoutesBelieve, "routes-believe"),
+        (Self::HeldRouteUnfenced, "held-route-unfenced"),
+        (Self::HeldRouteAges, "held-route-ages"),
+        (Self::HeldRouteByFlush, "held-route-by-flush"),
         (Self::RoutesFirst, "routes-first"),
         (Self::StopChecked, "stop-checked"),
         (Self::LossRevokes, "loss-revokes"),
@@ -173,7 +176,7 @@ impl Mutant {
 
     /// The rules that tests of the core notice (`decide/roles/tests/mutants.rs`). The simulator hunts the
     /// others.
-    pub const OF_THE_CORE: [Self; 78] = [
+    pub const OF_THE_CORE: [Self; 81] = [
         Self::SourceStayedDown,
         Self::FormerPrimaryFenced,
         Self::WaitsAfterDetach,
@@ -252,6 +255,9 @@ impl Mutant {
         Self::CeilingOfTier,
         Self::CanaryAlone,
         Self::FailureStopsMove,
+        Self::HeldRouteUnfenced,
+        Self::HeldRouteAges,
+        Self::HeldRouteByFlush,
     ];
 
     /// The one with this name.

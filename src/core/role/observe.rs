@@ -186,6 +186,19 @@ pub struct Guarded {
     /// Whether the kernel ends everything at its deadline though agent and fencer are frozen (A3);
     /// `None`: an agent of a release that does not say.
     pub kernel_deadline: Option<bool>,
+    /// What happens to this primary if its agent goes away. `None`: it is no primary, or its agent is too old to say.
+    pub without_agent: Option<WithoutAgent>,
+}
+
+/// What the fencer does with a primary whose agent is gone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WithoutAgent {
+    /// It kills the server within the lease's ttl.
+    KilledAtDeadline,
+    /// The agent is stopping, and has asked for a grace period (E6).
+    KilledAfterGrace,
+    /// The service is paused, and the fencer has no deadline (E5).
+    KeepsRunning,
 }
 
 /// A standby's end of streaming.

@@ -22,6 +22,16 @@ impl Policy {
         (self.mode, self.on_coordinator_loss) == (Mode::Lease, CoordinatorLoss::Hold)
     }
 
+    /// The setting for which the primary's fencer keeps its deadline during a pause (E5), if there is one.
+    /// Both are promises about a primary that nobody can reach, and only the deadline keeps them without the agent.
+    pub fn deadline_in_pause(&self) -> Option<&'static str> {
+        match self.mode {
+            Mode::Quorum if self.placement.hold_limit_ms > 0 => Some("hold_limit_ms"),
+            Mode::Quorum if self.placement.hard_rpo_ms().is_some() => Some("on_rpo"),
+            Mode::Quorum | Mode::Lease => None,
+        }
+    }
+
     /// The feature level that every member must have before this policy may be in the log.
     pub fn level(&self) -> u32 {
         self.newest_key().map_or(FIRST_FEATURE_LEVEL, |key| key.level)

@@ -153,6 +153,16 @@ impl ServiceSpec {
         })
     }
 
+    /// Whether time may come to prove the end of this primary. Otherwise only its standbys fence it.
+    pub fn lapse_may_count(&self, holder: &InstanceName) -> bool {
+        let policy = &self.policy;
+        policy.mode == Mode::Lease
+            || policy.on_too_few_sync == super::TooFewSync::Degrade
+            || self.peers(holder).next().is_none()
+            || policy.placement.hold_limit_ms > 0
+            || policy.placement.hard_rpo_ms().is_some()
+    }
+
     /// How many acknowledgements commits of `holder` wait for, and the fewest ever accepted, if `members`
     /// can give them. Both are 0 for a holder that is alone in its region.
     ///

@@ -7,7 +7,7 @@ use regent_core::role::Lsn;
 use regent_core::role::condition::{Condition, ConditionKind, MAX_CONDITIONS, MAX_DETAIL_BYTES};
 use regent_core::role::observe::{
     Canary, Discarded, Gauges, Guarded, MAX_RESTORE_WINDOWS, Observation, Probe, Receiver,
-    Restorable, Run, Sender, Sight, Versions,
+    Restorable, Run, Sender, Sight, Versions, WithoutAgent,
 };
 use regent_core::role::outside::SourceReport;
 use regent_core::time::WallMs;
@@ -20,6 +20,27 @@ use crate::pb::v1;
 
 /// An approval request names so many silent hosts of an outside primary.
 const MAX_SILENT: usize = 4;
+
+fn without_agent_out(fate: Option<WithoutAgent>) -> v1::observation::WithoutAgent {
+    use v1::observation::WithoutAgent as Wire;
+    match fate {
+        None => Wire::Unspecified,
+        Some(WithoutAgent::KilledAtDeadline) => Wire::KilledAtDeadline,
+        Some(WithoutAgent::KilledAfterGrace) => Wire::KilledAfterGrace,
+        Some(WithoutAgent::KeepsRunning) => Wire::KeepsRunning,
+    }
+}
+
+/// A value of a later release is unknown.
+fn without_agent_in(number: i32) -> Option<WithoutAgent> {
+    use v1::observation::WithoutAgent as Wire;
+    match Wire::try_from(number).ok()? {
+        Wire::Unspecified => None,
+        Wire::KilledAtDeadline => Some(WithoutAgent::KilledAtDeadline),
+        Wire::KilledAfterGrace => Some(WithoutAgent::KilledAfterGrace),
+        Wire::KeepsRunning => Some(WithoutAgent::KeepsRunning),
+    }
+}
 
 /// Text of PostgreSQL or of the system, made fit to be sent: an agent's own words must never make
 /// a node refuse what it says.
@@ -80,6 +101,7 @@ pub fn observation_out(seen: &Observation) -> v1::Observation {
         fence_budget_ms: seen.guard.fence_budget_ms,
         watchdog_ms: seen.guard.watchdog_ms,
         kernel_deadline: seen.guard.kernel_deadline,
+        without_agent: without_agent_out(seen.guard.without_agent).into(),
         agent_version: clipped(&seen.versions.agent),
         fencer_version: clipped(&seen.versions.fencer),
         check: seen.check.clone(),
@@ -263,6 +285,7 @@ pub fn observation_in(seen: v1::Observation) -> Result<Observation, Invalid> {
             fence_budget_ms: seen.fence_budget_ms,
             watchdog_ms: seen.watchdog_ms,
             kernel_deadline: seen.kernel_deadline,
+            without_agent: without_agent_in(seen.without_agent),
         },
         versions: Versions {
             agent: text("agent_version", &seen.agent_version)?,

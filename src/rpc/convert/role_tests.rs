@@ -185,6 +185,12 @@ fn observation() -> impl Strategy<Value = Observation> {
             fence_budget_ms: texts.3[3],
             watchdog_ms: texts.3[4],
             kernel_deadline: [None, Some(false), Some(true)][(texts.3[4] % 3) as usize],
+            without_agent: {
+                use regent_core::role::observe::WithoutAgent::*;
+                [KilledAtDeadline, KilledAfterGrace, KeepsRunning]
+                    .get((texts.3[3] % 4) as usize)
+                    .copied()
+            },
         },
         conditions: ConditionKind::ALL
             .into_iter()

@@ -2553,6 +2553,8 @@ pub struct Observation {
     /// Absent: the agent does not say.
     #[prost(bool, optional, tag = "25")]
     pub kernel_deadline: ::core::option::Option<bool>,
+    #[prost(enumeration = "observation::WithoutAgent", tag = "44")]
+    pub without_agent: i32,
     /// The newest work that this instance has done, by its id.
     #[prost(uint64, tag = "26")]
     pub worked: u64,
@@ -2653,6 +2655,53 @@ pub mod observation {
                 "PRIMARY" => Some(Self::Primary),
                 "STOPPING" => Some(Self::Stopping),
                 "REBUILDING" => Some(Self::Rebuilding),
+                _ => None,
+            }
+        }
+    }
+    /// What the fencer does with a primary whose agent is gone.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum WithoutAgent {
+        /// The instance is no primary, or its agent does not say.
+        Unspecified = 0,
+        /// It kills the server within the lease's ttl.
+        KilledAtDeadline = 1,
+        /// The agent is stopping, and has asked for a grace period of 30 s.
+        KilledAfterGrace = 2,
+        /// The service is paused, and the fencer has no deadline.
+        KeepsRunning = 3,
+    }
+    impl WithoutAgent {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "WITHOUT_AGENT_UNSPECIFIED",
+                Self::KilledAtDeadline => "KILLED_AT_DEADLINE",
+                Self::KilledAfterGrace => "KILLED_AFTER_GRACE",
+                Self::KeepsRunning => "KEEPS_RUNNING",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "WITHOUT_AGENT_UNSPECIFIED" => Some(Self::Unspecified),
+                "KILLED_AT_DEADLINE" => Some(Self::KilledAtDeadline),
+                "KILLED_AFTER_GRACE" => Some(Self::KilledAfterGrace),
+                "KEEPS_RUNNING" => Some(Self::KeepsRunning),
                 _ => None,
             }
         }

@@ -19,6 +19,7 @@ pub mod instances;
 pub mod notify;
 pub mod operations;
 pub mod pairs;
+pub mod pause;
 pub mod pgbouncer_sync;
 pub mod pki;
 pub mod recovery;

@@ -1,4 +1,4 @@
-//! `regent switchover`, `failover`, `pause` and `resume`: changes the primary, or stops Regent from doing so.
+//! `regent switchover` and `regent failover`, which change the primary.
 
 use regent_core::state::version::PLACEMENT_LEVEL;
 use regent_rpc::method;
@@ -105,16 +105,6 @@ pub struct Failover {
     follow: Follow,
 }
 
-/// Options of `pause` and `resume`.
-#[derive(Debug, clap::Args)]
-pub struct Pause {
-    /// The service
-    pub service: String,
-    /// Reason, for the audit chain
-    #[arg(long)]
-    pub reason: String,
-}
-
 /// An older node would overlook the region, and choose an instance anywhere.
 async fn knows_regions(cluster: &Cluster, region: &str) -> Outcome {
     if region.is_empty() {
@@ -186,6 +176,7 @@ pub async fn failover(context: &Context, args: Failover) -> Outcome {
         context.out.note(UNLOGGED);
     }
     knows_regions(&cluster, &args.to_region).await?;
+    super::pause::warn_if_unstoppable(context, &cluster, &args.service).await;
     let may_ask = !(args.to.is_empty() && args.to_region.is_empty() || context.out.is_json());
     let request = v1::FailoverRequest {
         request: cluster.request(),
@@ -217,28 +208,6 @@ fn begun(context: &Context, service: &str, operation: u64, stamp: &Option<v1::St
         || json!({ "service": service, "operation": operation, "stamp": json::stamp(stamp) }),
         || format!("operation {operation} has begun; see `regent operations watch {service}`"),
     );
-}
-
-/// Runs `pause` (`paused`) or `resume`.
-pub async fn pause(context: &Context, args: Pause, paused: bool) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
-    let (id, Pause { service, reason }) = (cluster.request(), args);
-    let what = format!("{} {service:?}", if paused { "pause" } else { "resume" });
-    let stamp = if paused {
-        let request = v1::PauseRequest { request: id, service: service.clone(), reason };
-        cluster.call(&what, method::PAUSE, &request).await?.stamp
-    } else {
-        let request = v1::ResumeRequest { request: id, service: service.clone(), reason };
-        cluster.call(&what, method::RESUME, &request).await?.stamp
-    };
-    context.out.value(
-        || json!({ "service": service, "paused": paused, "stamp": json::stamp(&stamp) }),
-        || match paused {
-            true => format!("{service} is paused: no automatic failover until `regent resume`"),
-            false => format!("{service} is watched over again"),
-        },
-    );
-    Ok(())
 }
 
 /// The roles of all services, or of one, for verbs whose own answer is another: `None` when they

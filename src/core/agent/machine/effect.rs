@@ -50,7 +50,8 @@ pub enum Effect {
 
     /// Give the fencer a later deadline. Deadlines and disarmings must arrive in their order.
     Arm(Arm),
-    /// Take the fencer's deadline away: for this pause (E5), or because clients are shut out (K3).
+    /// Take the fencer's deadline away: for this pause (E5), or else because clients are shut out (K3) or an
+    /// earlier deadline follows (E6).
     Disarm(Option<Revision>),
 
     /// Carry a step out, and answer with [`super::Event::StepEnded`].
@@ -152,6 +153,10 @@ pub enum Notice {
     Latched(&'static str),
     /// The fencer loses its deadline for this pause (E5).
     Paused(Revision),
+    /// The agent stops, and the fencer has a grace period (E6).
+    Grace,
+    /// This start continues with the terms that the previous one has stored (K10).
+    ContinuesFromRecord,
     /// A drill orders this fault.
     Drilled(Fault),
     /// A step is about to begin. Test builds can stop here.

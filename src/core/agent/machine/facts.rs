@@ -6,7 +6,7 @@ use crate::id::{Epoch, Nonce, RenewalNumber, Revision, SessionId};
 use crate::lease::HolderClock;
 use crate::lease::holder::{Standing, VoidReason};
 use crate::role::observe::Guarded;
-use crate::role::{MachineBoot, StopInstant};
+use crate::role::{Armed, MachineBoot, StopInstant};
 use crate::time::Reading;
 
 /// The facts of one instant.
@@ -29,6 +29,8 @@ pub struct Facts {
 pub struct SessionFacts {
     /// The session.
     pub id: SessionId,
+    /// Its ttl.
+    pub ttl_ms: u64,
     /// The mark that [`Self::standing`] is about.
     pub grant: Revision,
     /// Whether the session holds that mark (C8).
@@ -47,6 +49,8 @@ pub struct SessionFacts {
     pub committed_pause: Option<Revision>,
     /// That renewal names a hold in lease mode (K7).
     pub is_hold_committed: bool,
+    /// That renewal calls the fencer weak (E6).
+    pub is_weak_committed: bool,
     /// [`Reports::is_settled`].
     pub is_settled: bool,
     /// Why the session is over.
@@ -65,6 +69,7 @@ impl SessionFacts {
         let epoch = Epoch { incarnation: clock.session().incarnation, revision: grant };
         Self {
             id: clock.session().session,
+            ttl_ms: clock.session().ttl_ms,
             grant,
             standing: if grant.0 > 0 { clock.standing(now, epoch) } else { Standing::Over },
             deadline: clock.valid_until().map(|until| (extended, until)),
@@ -77,6 +82,7 @@ impl SessionFacts {
                 .in_log()
                 .and_then(|it| it.promises.as_ref())
                 .is_some_and(|it| it.hold.is_some()),
+            is_weak_committed: reports.in_log().is_some_and(|it| it.armed == Armed::Weak),
             is_settled: reports.is_settled(),
             void: clock.void_reason(),
         }

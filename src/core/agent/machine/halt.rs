@@ -69,7 +69,7 @@ impl Machine {
     pub(super) fn halt(&mut self) {
         let halt = match self.cutover() {
             _ if self.leave() == Some(Leave::StopPrimary) => Halt::Server,
-            _ if self.instruction.is_none() => Halt::Unknown,
+            _ if self.instruction.is_none() && self.hold_record().is_none() => Halt::Unknown,
             _ if self.instruction().is_some_and(|told| told.is_kept_down) => Halt::Server,
             Some(order) if order.halts => {
                 let drains = matches!(order.goal, Goal::Upgrade { way: Way::Logical, .. })

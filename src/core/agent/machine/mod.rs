@@ -17,6 +17,8 @@
 //! | `notes` | which changes of the notebook are stored, and what follows each |
 //! | `rights` | lease, certificates, the fencer's deadline, the contents of renewals |
 //! | `promises` | the witnesses of a hold in lease mode and of a hard RPO, and when commits wait |
+//! | `restart` | the record by which a hold or a pause survives a restart of the agent |
+//! | `grace` | a deliberate stop of the agent, and the fencer's grace period |
 //! | `work` | when a step begins, is aborted, or is tried again |
 //! | `senses` | the consequences of probes, and of the fencer's news |
 //! | `engines` | the same for other engines than PostgreSQL |
@@ -29,12 +31,14 @@ mod effect;
 mod engines;
 mod event;
 mod facts;
+mod grace;
 mod halt;
 mod notes;
 mod orders;
 mod outbox;
 mod outside;
 mod promises;
+mod restart;
 mod rights;
 mod senses;
 mod tempo;
@@ -88,6 +92,8 @@ pub struct Machine {
     notes: notes::Notes,
     lease: rights::Lease,
     promised: promises::Promised,
+    recording: restart::Recording,
+    grace: grace::Grace,
     work: work::Work,
     outbox: outbox::Outbox,
     rhythm: tempo::Rhythm,
@@ -107,7 +113,7 @@ impl Machine {
         let is_here = setup.host.is_some_and(|host| book.held_on == Some((book.led, host)))
             || leaves_out(Mutant::OwnHostProves) && book.held_on.is_some();
         local.proven |= is_here && !local.running;
-        Self {
+        let mut machine = Self {
             setup,
             work: work::Work::new(book.stream_names.clone()),
             book,
@@ -119,6 +125,8 @@ impl Machine {
             notes: notes::Notes::default(),
             lease: rights::Lease::new(facts.fencer.number),
             promised: promises::Promised::new(facts.now),
+            recording: restart::Recording::default(),
+            grace: grace::Grace::default(),
             outbox: outbox::Outbox::new(facts.now),
             rhythm: tempo::Rhythm::default(),
             cutover: halt::Cutover::default(),
@@ -127,7 +135,9 @@ impl Machine {
             foreign_streams: Default::default(),
             facts,
             effects: Vec::new(),
-        }
+        };
+        machine.continue_from_record();
+        machine
     }
 
     /// Takes one event, with facts that were read after the effects of the last call.
@@ -163,6 +173,7 @@ impl Machine {
             Event::Called => {}
             Event::ServerEnded(end) => self.server_ended(end),
             Event::ServerCrashed { at } => self.server_crashed(at),
+            Event::AgentStops => self.agent_stops(),
             Event::HostStops => self.host_stops(),
             Event::StepEnded(id, result) => self.step_ended(id, result),
             Event::Inspected(found) => self.inspected(found),

@@ -38,6 +38,8 @@ pub(super) enum Purpose {
     Lead,
     /// The host of a hold without witnesses.
     Host,
+    /// The record for the next start of the agent (K10).
+    HoldRecord,
 }
 
 impl Machine {
@@ -47,7 +49,7 @@ impl Machine {
 
     /// Goes on at once if `book` is the notebook in force.
     pub(super) fn store(&mut self, book: Notebook, purpose: Purpose) {
-        if book == self.book && !matches!(purpose, Purpose::Latch) {
+        if book == self.book && !matches!(purpose, Purpose::Latch | Purpose::HoldRecord) {
             return self.go_on(purpose);
         }
         self.emit(Effect::Store(Box::new(book.clone())));
@@ -65,6 +67,7 @@ impl Machine {
         match result {
             Ok(()) => {
                 self.book = book;
+                self.record_is_known();
                 self.go_on(purpose);
             }
             Err(error) => self.not_stored(purpose, error),
@@ -86,7 +89,11 @@ impl Machine {
                 self.log(Notice::Pledged(step));
                 self.send_receipt();
             }
-            Purpose::Latch | Purpose::Certify | Purpose::Lead | Purpose::Host => {}
+            Purpose::Latch
+            | Purpose::Certify
+            | Purpose::Lead
+            | Purpose::Host
+            | Purpose::HoldRecord => {}
         }
     }
 
@@ -103,6 +110,10 @@ impl Machine {
             Purpose::Certify => "standby acknowledgements cannot replace the lease",
             Purpose::Pledge(_) => "the nodes get no receipt for the fence",
             Purpose::Host => "after a reboot this primary may need an approval",
+            Purpose::HoldRecord => {
+                self.record_is_in_doubt();
+                "a hold may not survive a restart of the agent"
+            }
             Purpose::Lead => "this instance does not become primary",
         };
         self.log(Notice::NotStored { error, so });
@@ -149,7 +160,7 @@ impl Machine {
         } else if let Some(held_on) = self.held_on().filter(|it| *it != self.book.held_on) {
             self.change(Purpose::Host, |book| book.held_on = held_on);
         } else {
-            return false;
+            return self.update_record();
         }
         true
     }

@@ -2,15 +2,15 @@
 
 use super::notes::Purpose;
 use super::{Effect, Machine, Notice};
-use crate::agent::Step;
 use crate::agent::messages::Instruction;
 use crate::agent::notebook::Taken;
+use crate::agent::{Step, Terms};
 use crate::drill::Fault;
 use crate::id::{Epoch, Revision, SessionId};
 use crate::mutant::{Mutant, leaves_out};
 use crate::role::observe::Run;
 use crate::role::{Order, Proof};
-use crate::spec::{Follow, LoweredSync};
+use crate::spec::Follow;
 use crate::time::{Micros, Reading};
 
 /// An instance that is down waits so long for its upstream's promotion. It must not wait longer, because it
@@ -121,7 +121,9 @@ impl Machine {
             told.differs.clone(),
         );
         self.take_view(&told);
-        self.lease.hold.told(&told.spec.policy, told.paused);
+        let mut terms = Terms::of(&told, self.me());
+        terms.number_pause(self.lease.terms.as_ref(), self.facts.fencer.pause);
+        self.set_terms(terms);
         let (mark, at, fault) = (told.mark, (told.at.0.counter, told.at.1), told.fault);
         self.instruction = Some(told);
         self.take_mark(mark);
@@ -150,7 +152,6 @@ impl Machine {
         // An announced switchover closes the routes itself.
         view.unrouted =
             told.promoted && !told.routes_open && told.fence.is_none() && told.prepare.is_none();
-        view.is_strict = told.spec.policy.on_lowered_sync == LoweredSync::Strict;
         view.covered = told.set.as_ref().filter(|_| told.covered).map(|set| set.revision);
         view.is_site = told.site.is_some();
         view.addresses =

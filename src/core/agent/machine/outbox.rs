@@ -230,6 +230,7 @@ impl Machine {
         }
         let mut seen = self.local.observation(&self.view, &self.book, now);
         (seen.struck, seen.guard) = (self.drill.struck, self.facts.fencer.guard);
+        seen.guard.without_agent = self.without_agent();
         if self.stands_by() {
             (seen.run, seen.stopped_in_order) = (Run::Standby, false);
         }
@@ -298,7 +299,7 @@ impl Machine {
                 .collect(),
             is_attached,
             is_armed: self.facts.fencer.is_armed,
-            guard: self.facts.fencer.guard,
+            guard: Guarded { without_agent: self.without_agent(), ..self.facts.fencer.guard },
         };
         let lag_bytes = local.lag_bytes();
         if summary != self.outbox.page.summary {

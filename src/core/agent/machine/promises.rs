@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use super::{Effect, Machine, Notice, SessionFacts};
 use crate::agent::calm::RENEWAL_LATE;
 use crate::agent::flushes::Flushes;
+use crate::agent::terms::HardRpo;
 use crate::agent::{Lag, Seen, Step};
 use crate::id::{Epoch, InstanceName};
 use crate::lease::Rules;
@@ -20,6 +21,7 @@ use crate::mutant::{Mutant, leaves_out};
 use crate::role::condition::ConditionKind;
 use crate::role::observe::Run;
 use crate::role::{HoldPromise, Order, Promises, RpoPromise, SyncSet};
+use crate::spec::Mode;
 use crate::time::{Micros, Reading};
 
 /// The block begins so long before the RPO is used up: a calm turn, the step, and the time to shut clients
@@ -35,9 +37,9 @@ const CERTIFY_AGAIN: Micros = Micros::from_ms(200);
 #[derive(Debug, Default)]
 pub(super) struct Promised {
     /// What the next renewal says.
-    named: Promises,
+    pub named: Promises,
     /// What any renewal says that can be the last one in the log.
-    binds: Promises,
+    pub binds: Promises,
     /// The epoch of the marks.
     epoch: Epoch,
     /// Marks of looks: the WAL up to a mark has each commit that was acknowledged until its instant.
@@ -60,12 +62,22 @@ impl Promised {
     pub fn new(now: Reading) -> Self {
         Self { exposed: now, ..Self::default() }
     }
+
+    /// An earlier start of the agent was bound by these promises, under a lease that lasted so long (K10).
+    pub fn continues(&mut self, promises: Promises, lasts: Micros) {
+        (self.named, self.binds, self.lasts) = (promises.clone(), promises, lasts);
+    }
 }
 
 impl Machine {
     /// Whether this instance is the primary of the epoch that its directive names.
     fn is_primary(&self) -> bool {
         self.leads() && self.book.seen().epoch == self.book.led && self.local.run() == Run::Primary
+    }
+
+    /// Whether this start has a record of the primary that runs, and no answer from that server yet.
+    fn is_taking_over(&self) -> bool {
+        self.leads() && self.local.run() == Run::Starting && self.hold_record().is_some()
     }
 
     fn may_acknowledge(&self) -> bool {
@@ -153,7 +165,7 @@ impl Machine {
     }
 
     /// Whether the lease may end before the next renewal is acknowledged.
-    fn needs_certificate(&self) -> bool {
+    pub(super) fn needs_certificate(&self) -> bool {
         let late = RENEWAL_LATE.min(Micros(self.promised.lasts.0 / 3));
         let left = self.lease.right.lease.map_or(Micros(0), |until| until.since(self.now()));
         self.is_primary() && left.saturating_add(late) <= self.promised.lasts
@@ -177,23 +189,25 @@ impl Machine {
         }
     }
 
-    /// The promises of the next renewal. They bind from now on.
-    pub(super) fn name_promises(&mut self) -> Promises {
-        let named = Promises { hold: self.hold_to_name(), rpo: self.rpo_to_name() };
-        self.promised.binds = self.promised.binds.with(&named);
-        self.promised.named.clone_from(&named);
-        named
+    /// The promises that the agent can make now.
+    pub(super) fn promises_to_name(&self) -> Promises {
+        Promises { hold: self.hold_to_name(), rpo: self.rpo_to_name() }
+    }
+
+    /// The next renewal makes these promises. They bind from now on.
+    pub(super) fn name_promises(&mut self, named: &Promises) {
+        self.promised.binds = self.promised.binds.with(named);
+        self.promised.named.clone_from(named);
     }
 
     fn hold_to_name(&self) -> Option<HoldPromise> {
-        let told = self.instruction().filter(|it| it.spec.policy.holds_by_witnesses())?;
-        if !self.is_primary() || self.local.crashed {
+        self.lease.terms.as_ref().filter(|terms| terms.holds && terms.mode == Mode::Lease)?;
+        if self.local.crashed || !self.is_primary() && !self.is_taking_over() {
             return None;
         }
         // Other witnesses would only add to those that bind, as long as no renewal reaches the log.
-        if self.needs_certificate() {
-            return self.promised.named.hold.clone();
-        }
+        let told = self.instruction().filter(|_| self.is_primary() && !self.needs_certificate());
+        let Some(told) = told else { return self.promised.named.hold.clone() };
         let (heirs, run) = (|| told.spec.heirs(self.me()), self.facts.fencer.run);
         let witnesses = self.keeping_up(heirs(), self.local.sampled);
         (!witnesses.is_empty() || heirs().next().is_none())
@@ -272,14 +286,13 @@ impl Machine {
 
     /// The cap by the policy, which the best standby of another region meets.
     fn declared_cap(&self) -> Option<Reading> {
-        let told = self.instruction().filter(|told| !told.is_rpo_lifted)?;
-        let ms = told.spec.policy.placement.hard_rpo_ms()?;
-        Some(self.cap(self.promised.copies.of_count(told.spec.remote_heirs(self.me()), 1), ms))
+        let HardRpo { ms, standbys } = self.lease.terms.as_ref()?.hard_rpo.as_ref()?;
+        Some(self.cap(self.promised.copies.of_count(standbys, 1), *ms))
     }
 
     /// The cap of the fencer's deadline. In a pause the agent only blocks, and kills no server for the RPO.
     fn enforced_cap(&self) -> Option<Reading> {
-        let is_paused = self.instruction().is_some_and(|told| told.paused.is_some());
+        let is_paused = self.lease.terms.as_ref().is_some_and(|terms| terms.is_paused);
         let declared = self.declared_cap().filter(|_| !is_paused);
         self.promised_cap().into_iter().chain(declared).reduce(Reading::earlier)
     }
@@ -323,7 +336,8 @@ impl Machine {
             self.interrupt();
             self.work.not_before = None;
         }
-        let rpo_ms = self.policy().map_or(0, |policy| policy.placement.rpo_ms);
+        let recorded = || Some(self.lease.terms.as_ref()?.hard_rpo.as_ref()?.ms);
+        let rpo_ms = self.policy().map(|it| it.placement.rpo_ms).or_else(recorded).unwrap_or(0);
         let detail = self.local.blocked.then(|| {
             format!(
                 "commits wait, so that a loss of this region stays within rpo_ms = {rpo_ms}: a standby in \

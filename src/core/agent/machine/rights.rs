@@ -2,13 +2,16 @@
 //! fencer's deadline, the pause (E5), and the report in each renewal (C4).
 
 use super::{Effect, Machine, Notice, SessionFacts};
+use crate::agent::hold::Limit;
+use crate::agent::hold_record::Obligations;
 use crate::agent::right::Arm;
-use crate::agent::{Data, Hold, Naming, OnDisk, Pausing, Right, calm, may_stay_shut, pace};
+use crate::agent::{Data, Hold, Naming, OnDisk, Pausing, Right, Terms, calm, may_stay_shut, pace};
 use crate::id::{Epoch, RenewalNumber, Revision};
+use crate::lease::Rules;
 use crate::lease::holder::{Pace, Standing, VoidReason};
 use crate::mutant::{Mutant, leaves_out};
 use crate::role::condition::ConditionKind;
-use crate::role::observe::Run;
+use crate::role::observe::{Run, WithoutAgent};
 use crate::role::{Armed, HolderInstant, HolderReport};
 use crate::spec::{Mode, Policy};
 use crate::time::{Micros, Reading};
@@ -18,6 +21,10 @@ const DISARM_AGAIN: Micros = Micros::from_ms(1_000);
 
 #[derive(Debug, Default)]
 pub(super) struct Lease {
+    /// Those of the instruction in force, or else those that the previous start has stored (K10).
+    pub terms: Option<Terms>,
+    /// The ttl of the last session that held the lease.
+    pub ttl_ms: u64,
     pub right: Right,
     pub naming: Naming,
     pub hold: Hold,
@@ -43,6 +50,11 @@ impl Lease {
         Self { hold: Hold::new(number), number, ..Self::default() }
     }
 
+    /// The hold limit that renewals promise.
+    pub fn named_limit(&self) -> Limit {
+        Limit::of_ms(self.carries.as_ref().map_or(0, |report| report.hold_limit_ms))
+    }
+
     pub fn session_changed(&mut self) {
         (self.crashed_at, self.pace, self.carries) = (None, Pace::Usual, None);
     }
@@ -51,6 +63,17 @@ impl Lease {
 impl Machine {
     pub(super) fn policy(&self) -> Option<&Policy> {
         self.instruction().map(|told| &told.spec.policy)
+    }
+
+    pub(super) fn set_terms(&mut self, terms: Terms) {
+        self.view.is_strict = terms.is_strict;
+        self.lease.hold.told(terms.hold_limit);
+        self.lease.terms = Some(terms);
+    }
+
+    /// C1: for how long a right of `ms` may be used, so that the fencer has finished its kill by the end.
+    pub(super) fn lasts(&self, ms: u64) -> Micros {
+        Rules::LAW.short(ms).saturating_sub(Micros::from_ms(self.setup.fence_budget_ms))
     }
 
     /// The facts of the present session.
@@ -74,10 +97,11 @@ impl Machine {
         let (now, budget) = (self.now(), self.setup.fence_budget_ms);
         let held = self.session().filter(|_| self.holds_lease());
         self.lease.right.lease = held.and_then(|it| it.deadline).map(|(_, until)| until);
+        self.lease.ttl_ms = held.map_or(self.lease.ttl_ms, |it| it.ttl_ms);
         self.keep_promises(held);
         let set = self.blocked_set().map(|set| set.revision).or(self.local.in_force);
-        let until = self.policy().and_then(|policy| {
-            self.lease.right.until(policy, set, self.book.unprotected, budget, now)
+        let until = self.lease.terms.as_ref().and_then(|terms| {
+            self.lease.right.until(terms, set, self.book.unprotected, budget, now)
         });
         let until = self.within_rpo(until);
         if let Some(SessionFacts { renewed_at: Some(sent), promised, .. }) = held {
@@ -86,35 +110,64 @@ impl Machine {
         let until = self.lease.hold.bound(&self.lease.right, until, budget);
         let pausing = self.pausing();
         self.lease.naming = match self.leads() {
-            true => Naming::decide(until, pausing.is_free(), now),
+            true => Naming::decide(until, pausing.is_free() && self.commits_alone(), now),
             false => Naming::Never,
         };
         (self.view.holds_lease, self.view.may_serve) =
             (held.is_some(), self.lease.naming.may_serve());
         if self.view.may_serve {
             self.local.may_serve();
+        } else if pausing.is_free() {
+            self.notice_clients();
         }
         match (pausing.may_disarm().filter(|_| !self.is_rpo_enforced()), until) {
             _ if !self.leads() => {}
             (Some(pause), _) => self.disarm_for(pause),
-            (None, Some(until)) if !self.stays_shut() => self.arm(until),
+            // A new session has no committed renewal yet, but all its renewals will name the pause.
+            _ if pausing.is_free() => {}
+            (None, Some(until)) if !self.stays_shut() => {
+                self.judge_grace(until);
+                self.arm(until);
+            }
             (None, _) => {}
         }
     }
 
-    /// In quorum mode the fencer keeps its deadlines in a pause: safety rests on the sync set, and
-    /// certificates keep the right alive.
-    fn pausing(&self) -> Pausing {
-        let told = self.instruction().filter(|told| told.spec.policy.mode == Mode::Lease);
+    /// Whether commits may wait for no standby. Only such a primary serves through a pause without any right,
+    /// because the log cannot replace it without its word. Any other one still needs its certificates: an operator
+    /// can fail over during a pause, and the agent must then close the old primary (K3).
+    fn commits_alone(&self) -> bool {
+        self.book.unprotected || self.lease.terms.as_ref().is_some_and(|it| it.mode == Mode::Lease)
+    }
+
+    /// A primary that this start has taken over may still admit clients, and no deadline ends that in a pause.
+    /// If it gets no right within a ttl, it counts as open, so that the next step closes it.
+    fn notice_clients(&mut self) {
+        let ttl = Micros::from_ms(self.lease.terms.as_ref().map_or(0, |terms| terms.ttl_ms));
+        let has_waited = self.local.shut_since.is_some_and(|since| self.now().since(since) >= ttl);
+        self.local.open |= self.leads() && has_waited && !self.local.shut && self.work.is_idle();
+    }
+
+    pub(super) fn pausing(&self) -> Pausing {
+        let pause = self.lease.terms.as_ref().and_then(|terms| terms.disarms_for);
         let fencer = &self.facts.fencer;
         Pausing {
             // To the log, a primary that has stopped for good is one whose pause is over.
-            told: told.and_then(|told| told.paused).filter(|_| !self.has_stopped_for_good()),
+            told: pause.map(|pause| pause.number).filter(|_| !self.has_stopped_for_good()),
             committed: self.session().and_then(|session| session.committed_pause),
             posted: self.disarming().filter(|pause| *pause > fencer.pause),
             unbounded: fencer.is_unbounded,
             obeyed: fencer.pause,
         }
+    }
+
+    /// What the fencer does with this primary if the agent goes away.
+    pub(super) fn without_agent(&self) -> Option<WithoutAgent> {
+        self.leads().then(|| match self.pausing().is_free() {
+            true => WithoutAgent::KeepsRunning,
+            false if self.requests_grace() => WithoutAgent::KilledAfterGrace,
+            false => WithoutAgent::KilledAtDeadline,
+        })
     }
 
     /// The pause for which the fencer was asked to disarm a moment ago.
@@ -124,20 +177,25 @@ impl Machine {
     }
 
     fn disarm_for(&mut self, pause: Revision) {
-        if self.facts.fencer.is_unbounded || self.disarming().is_some() || !self.local.running {
+        if self.pausing().is_free() || self.disarming().is_some() || !self.local.running {
             return;
         }
         self.log(Notice::Paused(pause));
-        (self.lease.disarmed, self.lease.armed_until) = (Some((self.now(), pause)), None);
+        self.lease.disarmed = Some((self.now(), pause));
+        self.disarm(Some(pause));
+    }
+
+    pub(super) fn disarm(&mut self, pause: Option<Revision>) {
+        self.lease.armed_until = None;
         self.lease.hold.disarmed(self.lease.number);
-        self.emit(Effect::Disarm(Some(pause)));
+        self.emit(Effect::Disarm(pause));
     }
 
     /// K3: whether a primary that is shut to clients may run without a deadline.
     fn may_stay_shut(&self) -> bool {
         let may_hold =
             self.book.may_hold() && !self.lease.hold.is_limited() && !self.is_rpo_enforced();
-        self.policy().is_some_and(|policy| may_stay_shut(policy, may_hold))
+        self.lease.terms.as_ref().is_some_and(|terms| may_stay_shut(terms, may_hold))
     }
 
     /// Such a primary gets its next deadline with the right to serve. The rest of the right by which it
@@ -149,9 +207,7 @@ impl Machine {
     /// Clients are shut out.
     pub(super) fn disarm_if_allowed(&mut self) {
         if self.may_stay_shut() {
-            self.lease.armed_until = None;
-            self.lease.hold.disarmed(self.lease.number);
-            self.emit(Effect::Disarm(None));
+            self.disarm(None);
         }
     }
 
@@ -210,6 +266,7 @@ impl Machine {
         let told = self.instruction().filter(|it| it.compares_rarely || !self.is_renewal_late());
         let own = told.map_or(own, |told| self.tempo().pace_as_told(own, told));
         let is_cut = self.now().is_before(self.drill.cut_until);
+        let own = if self.is_stopping() && !self.lease.rests { Pace::Soon } else { own };
         let pace = if is_cut { Pace::Rest(self.drill.cut_until) } else { own };
         if std::mem::replace(&mut self.lease.pace, pace) != pace {
             self.emit(Effect::Pace(pace));
@@ -229,8 +286,14 @@ impl Machine {
 
     fn holder_report(&mut self) -> HolderReport {
         let fencer = self.facts.fencer;
+        let limit_ms = self.lease.hold.names(fencer.numbered_deadline(), self.facts.now);
+        let wanted =
+            Obligations { promises: self.promises_to_name(), limit: Limit::of_ms(limit_ms) };
+        let Obligations { promises, limit } = self.as_recorded(wanted);
+        self.name_promises(&promises);
+        let is_armed = fencer.proves_ends() && !self.may_outlast_lease();
         HolderReport {
-            armed: if fencer.proves_ends() { Armed::Armed } else { Armed::Weak },
+            armed: if is_armed { Armed::Armed } else { Armed::Weak },
             boot: fencer.boot,
             // Each renewal fills this in.
             sent: HolderInstant::default(),
@@ -238,8 +301,8 @@ impl Machine {
             pause: self.pausing().says(),
             policy: self.instruction().map_or(Revision(0), |told| told.policy),
             set: self.local.in_force,
-            hold_limit_ms: self.lease.hold.names(fencer.numbered_deadline(), self.facts.now),
-            promises: self.name_promises().boxed(),
+            hold_limit_ms: limit.as_ms(),
+            promises: promises.boxed(),
         }
     }
 

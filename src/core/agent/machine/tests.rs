@@ -1,7 +1,9 @@
 //! The machine on a bench: the test plays nodes, fencer, disk and server.
 #![allow(clippy::unwrap_used)]
 
+mod maintenance;
 pub(crate) mod promises;
+mod rig;
 
 use super::*;
 use crate::agent::calm::{PRIMARY_REST, Tempo};
@@ -150,6 +152,7 @@ impl Bench {
         let until = self.facts.now.plus(Micros::from_ms(1_000));
         self.facts.session = Some(SessionFacts {
             id: SESSION,
+            ttl_ms: 3_000,
             grant: MARK,
             standing: Standing::Held,
             deadline: Some((RenewalNumber(number), until)),
@@ -159,6 +162,7 @@ impl Bench {
             promised: None,
             committed_pause: None,
             is_hold_committed: false,
+            is_weak_committed: false,
             is_settled: false,
             void: None,
         });

@@ -24,6 +24,7 @@ mod impaired;
 mod last_copy;
 mod lives;
 mod losses;
+mod maintenance;
 mod moves;
 mod mutants;
 mod operations;

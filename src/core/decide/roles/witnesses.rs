@@ -86,11 +86,11 @@ impl Look<'_> {
         }
     }
 
-    /// Whether the next session of the primary's agent may continue a hold. A start with an open session has
-    /// had that chance.
+    /// Whether the next session of the primary's agent may continue a hold or a pause. A start with an open
+    /// session has had that chance.
     pub(super) fn may_hold_on(&self) -> bool {
         let row = self.role.holder.as_ref().and_then(|holder| self.role.instances.get(holder));
-        self.case(None).is_some_and(|case| case.hold().is_some())
+        self.case(None).is_some_and(|case| case.fencer_that_may_continue().is_some())
             && !row.is_some_and(|row| self.view.state.sessions().contains_key(&row.session))
     }
 }

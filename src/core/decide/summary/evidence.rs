@@ -5,7 +5,7 @@ use crate::decide::roles::View;
 use crate::id::InstanceName;
 use crate::reason;
 use crate::reason::Reason;
-use crate::role::observe::Observation;
+use crate::role::observe::{Observation, Run, WithoutAgent};
 use crate::role::outside::SourceReport;
 use crate::spec::{InstanceSpec, ServiceSpec};
 use crate::state::role::row::{Operation, ServiceRole};
@@ -62,6 +62,12 @@ impl<'a> Evidence<'a> {
 
     pub fn primary_report(&self) -> Option<&'a Observation> {
         self.report(&self.holder()?.name)
+    }
+
+    /// What the primary's fencer does without its agent, by that agent's last report, however old that is.
+    pub fn primary_without_agent(&self) -> Option<WithoutAgent> {
+        let fact = self.view.facts.of(&self.spec.name, &self.holder()?.name)?;
+        fact.observation.guard.without_agent.filter(|_| fact.observation.run == Run::Primary)
     }
 
     /// The role change whose new primary does not serve yet.

@@ -11,7 +11,7 @@ use crate::id::{InstanceName, Revision, ServiceName};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::condition::{Condition, ConditionKind};
-use crate::role::observe::Run;
+use crate::role::observe::{Run, WithoutAgent};
 use crate::role::{Armed, SyncSet};
 use crate::spec::Mode;
 use crate::state::State;
@@ -272,7 +272,12 @@ impl Evidence<'_> {
         }
         let Some(role) = self.role else { return found };
         if let Some(pause) = &role.paused {
-            let what = reason!(health_paused, by = pause.by, why = pause.reason);
+            let (by, why) = (&pause.by, &pause.reason);
+            let what = match self.primary_without_agent() {
+                Some(WithoutAgent::KeepsRunning) => reason!(health_paused_disarmed, by, why),
+                Some(_) => reason!(health_paused_armed, by, why),
+                None => reason!(health_paused, by, why),
+            };
             add(Code::Paused, what, reason!(next_resume, service));
         }
         if let Some(freeze) = self.view.state.freeze_of(service, self.view.wall) {

@@ -16,7 +16,7 @@ use super::judge::Case;
 use super::row::{Fence, FormerPrimary, Operation, ServiceRole};
 use super::{by_cluster, enter, fence, first, later, load, no_fence, out, rule, save, this_fence};
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
-use crate::limits::{LEAST_HOLD_MS, MAX_TEXT_BYTES};
+use crate::limits::{AGENT_GRACE_MS, LEAST_HOLD_MS, MAX_TEXT_BYTES};
 use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
@@ -59,7 +59,10 @@ pub(super) fn remember(rows: &Tables, name: &ServiceName, held_ms: u64) -> Optio
         instance: holder.clone(),
         disk: role.instances.get(holder)?.disk,
         epoch: role.epoch,
-        depends_on: needs.filter(|_| case.owed.is_none_or(|owed| owed.unproven.is_empty())),
+        depends_on: needs.filter(|_| {
+            case.owed.is_none_or(|owed| owed.unproven.is_empty())
+                && !case.may_commit_alone_for_ever()
+        }),
         synchronous: is_protected.then_some(synchronous).filter(|_| case.owed.is_none()),
         wait_ms: last_ttl_ms.into_iter().fold(held_ms, u64::max),
         standby_disks: standbys.map(|(name, row)| (name.clone(), row.disk)).collect(),
@@ -188,10 +191,14 @@ impl<'a> Case<'a> {
             }
     }
 
-    /// How long the leader must wait after the last standby has detached.
+    /// How long the leader must wait after the last standby has detached. In quorum mode the former primary may
+    /// have a grace period that the restored log does not know of (E6).
     pub fn former_wait_ms(&self) -> u64 {
         let known = self.former().map(|former| former.wait_ms);
-        known.unwrap_or(LEAST_HOLD_MS).max(self.spec.policy.ttl_ms)
+        let has_grace =
+            self.spec.policy.mode == Mode::Quorum && !leaves_out(Mutant::RestoreAwaitsGrace);
+        let grace_ms = if has_grace { AGENT_GRACE_MS } else { 0 };
+        known.unwrap_or(LEAST_HOLD_MS).max(self.spec.policy.ttl_ms).max(grace_ms)
     }
 
     /// The standbys that had detached under the open fence before the leader's wait began.

@@ -202,7 +202,8 @@ impl<'a> Case<'a> {
             let any = fence.receipts.keys().any(|name| set.members.contains(name));
             set.is_met_by(fence.receipts.keys()) || leaves_out(Mutant::OutCounts) && any
         };
-        if !self.role.ack_sets.is_empty() && self.role.ack_sets.iter().all(revoked) {
+        let are_revoked = !self.role.ack_sets.is_empty() && self.role.ack_sets.iter().all(revoked);
+        if are_revoked && !self.may_commit_alone_for_ever() {
             return Ok(OutProof::QuorumRevoked);
         }
         if self.has_lapsed_armed() {
@@ -254,6 +255,7 @@ impl<'a> Case<'a> {
                 _ => reason!(lapse_after_paused_renewal),
             });
         }
+        why.extend(self.may_commit_alone_for_ever().then_some(reason!(unprotected_in_pause)));
         why.extend(self.why_not_from_afar());
         reason!(several, reasons = why)
     }

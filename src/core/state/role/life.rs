@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use super::out::OutRow;
 use super::row::{Operation, ServiceRole};
-use super::{enter, former, holder, out, owed};
+use super::{enter, former, holder, out, owed, paused};
 use crate::id::{InstanceName, ServiceName, SessionId};
 use crate::reason;
 use crate::reason::Reason;
@@ -39,6 +39,7 @@ pub(in crate::state) fn session_ended(draft: &mut Draft<'_>, id: SessionId, how:
     let none = at_level(draft.level(), reason!(none));
     let holder = role.holder.as_ref().map_or(none, |holder| holder.as_str().into());
     let outcome = reason!(lease_ended, holder, epoch = role.epoch, fencer = fencer.as_str());
+    paused::lease_ended(draft, &name, &role, &lease);
     draft.set_role(&name, Some(role));
     draft.note(
         "role.lapsed",

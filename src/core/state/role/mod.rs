@@ -41,6 +41,7 @@ mod operation;
 pub mod out;
 pub(super) mod outside;
 pub mod owed;
+mod paused;
 pub mod plan;
 pub mod question;
 mod receipt;

@@ -12,7 +12,7 @@ use super::judge::Case;
 use super::row::{FormerPrimary, ServiceRole};
 use super::{at, by_cluster, load, rule, save, this_fence};
 use crate::command::Lapsed;
-use crate::id::{Epoch, InstanceName, Revision, ServiceName};
+use crate::id::{Epoch, InstanceName, Nonce, Revision, ServiceName};
 use crate::lease::Rules;
 use crate::limits::MAX_TEXT_BYTES;
 use crate::mutant::{Mutant, leaves_out};
@@ -57,6 +57,10 @@ pub struct OutRow {
     #[n(7)]
     #[serde(skip)]
     pub unprotected_since: Option<Revision>,
+    /// The run of the fencer under which a lease last ended during a pause (E5).
+    #[n(8)]
+    #[serde(skip)]
+    pub paused_fencer: Option<Nonce>,
 }
 
 /// Runs of a fencer whose end the log has not seen. One of them may go on, on a copy of the host.

@@ -354,12 +354,8 @@ impl ServiceRole {
 
     /// Q7: whether time may come to prove the end of this holder under this declaration.
     pub fn lapse_may_count(&self, spec: &crate::spec::ServiceSpec) -> bool {
-        let policy = &spec.policy;
-        self.lapse_counts(policy.mode)
-            || policy.on_too_few_sync == crate::spec::TooFewSync::Degrade
-            || self.holder.as_ref().is_none_or(|holder| spec.peers(holder).next().is_none())
-            || policy.placement.hold_limit_ms > 0
-            || policy.placement.hard_rpo_ms().is_some()
+        self.lapse_counts(spec.policy.mode)
+            || self.holder.as_ref().is_none_or(|holder| spec.lapse_may_count(holder))
     }
 
     /// The highest timeline that is known of any instance, or that was set aside by a grant.

@@ -325,13 +325,13 @@ fn bind(
     }
 }
 
-/// K8: under a hold a lapse has ended nothing. The fencer that kept the hold goes on with a new session,
-/// which must not lapse before that fencer's deadline.
+/// Under a hold (K8) or a pause (E5), the expiry of a lease has stopped nothing. The same fencer continues with
+/// a new session, which must not expire before that fencer's deadline.
 fn holds_on(draft: &Draft<'_>, spec: &ServiceSpec, role: &ServiceRole, start: &AgentStart) -> bool {
     let case = Case::in_rows(draft.rows(), &spec.name, spec, role, None);
     let ttl_ms = draft.rows().sessions().get(&start.session).map(|session| session.ttl_ms);
     let is_same = |run| run == start.run && run != Nonce(0) || leaves_out(Mutant::HoldOfSameFencer);
-    case.hold().is_some_and(|hold| is_same(hold.run))
+    case.fencer_that_may_continue().is_some_and(is_same)
         && ttl_ms >= case.last().map(|last| last.ttl_ms)
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use super::holder::LastRenewal;
 use super::judge::Case;
-use crate::id::InstanceName;
+use crate::id::{InstanceName, Nonce};
 use crate::mutant::{Mutant, leaves_out};
 use crate::role::{Armed, HoldPromise, Position, Promises};
 
@@ -18,6 +18,11 @@ impl<'a> Case<'a> {
     /// The hold by which the primary may outlive its lease.
     pub fn hold(&self) -> Option<&'a HoldPromise> {
         self.promises()?.1.hold.as_ref().filter(|_| !leaves_out(Mutant::HoldNeedsWitness))
+    }
+
+    /// The run of the fencer whose primary may have outlived its lease, under a hold or a pause.
+    pub fn fencer_that_may_continue(&self) -> Option<Nonce> {
+        self.hold().map(|hold| hold.run).or_else(|| self.paused_fencer())
     }
 
     /// The witnesses of that hold. A receipt of one of them ends it.

@@ -97,6 +97,8 @@ pub struct Bench {
     pub moves: Moves,
     /// What the holder promises in its renewals.
     pub promises: crate::role::Promises,
+    /// The pause that the primary's renewals name.
+    pub pause: Option<Revision>,
     /// The run of each fencer, from the next new session on.
     pub run: Nonce,
     /// The feature level that agents state from then on.
@@ -134,6 +136,7 @@ impl Bench {
             touched: Default::default(),
             moves: Moves::default(),
             promises: Default::default(),
+            pause: None,
             run: Nonce(0),
             level: None,
             acked: 0,

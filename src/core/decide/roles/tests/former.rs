@@ -20,7 +20,7 @@ use crate::state::version::EVIDENCE_LEVEL;
 use crate::time::WallMs;
 
 /// Longer than the wait after the detach, and than the delay before an approval request.
-const LONG_MS: u64 = 10_000;
+const LONG_MS: u64 = crate::limits::AGENT_GRACE_MS + 5_000;
 
 impl Bench {
     /// Replaces the log by `backup` in a new incarnation. Only the agents in `reporting` reach it.
@@ -48,7 +48,7 @@ impl Bench {
     }
 
     /// Restores the coordinators, and removes the instances that do not report.
-    fn restored_with_only(mut self, kept: &[&str]) -> Self {
+    pub(super) fn restored_with_only(mut self, kept: &[&str]) -> Self {
         self.restore(self.state.clone(), kept);
         self.declare_only(kept);
         self
@@ -126,7 +126,7 @@ pub fn the_wait_starts_after_the_detach_and_quorum_mode_needs_no_approval() {
     bench.run(3_000);
     assert_eq!((bench.holder(), bench.streaming()), ("", vec![]));
     assert_eq!(bench.role().fence.as_ref().unwrap().receipts.len(), 2);
-    bench.quiesce();
+    bench.run(LONG_MS);
     assert_eq!((bench.open(), bench.streaming()), (vec!["b"], vec!["c"]));
     let row = bench.operation();
     assert_eq!(

@@ -28,7 +28,7 @@ impl Bench {
         Lapsed { session: last.session, seen: last.number }
     }
 
-    fn let_lease_lapse(&mut self) {
+    pub(super) fn let_lease_lapse(&mut self) {
         let lapsed = vec![self.last_renewal()];
         self.apply_as(&Principal::cluster(), Command::Session(SessionCommand::Expire { lapsed }));
         assert!(self.role().lapsed.is_some());

@@ -72,7 +72,7 @@ impl Bench {
             boot: MachineBoot(sim.notebook.disk),
             sent,
             watermark: Some(Watermark { at: sim.wal, sampled: sent }),
-            pause: None,
+            pause: self.pause,
             policy: self.state.services()[&service()].changed,
             set: sim.world.in_force,
             hold_limit_ms: self.state.services()[&service()].spec.policy.placement.hold_limit_ms,

@@ -200,6 +200,8 @@ impl Host {
         if matches!(outcomes[0], RenewalOutcome::Extended { .. }) {
             self.renewed = (number, bench.now);
             self.facts.session = Some(SessionFacts {
+                ttl_ms: 3_000,
+                is_weak_committed: false,
                 id: self.session,
                 grant,
                 standing: Standing::Held,

@@ -1,0 +1,127 @@
+//! A deliberate stop of the primary's agent, and the grace period that its fencer gets (protocol.md E6).
+//!
+//! ```text
+//! SIGTERM ──> renewals call the fencer weak ──> one is committed ──> the deadline moves by 30 s ──> exit
+//! next start ──> renewals call it weak ──> one is committed ──> the deadline follows the lease again
+//! ```
+//! The log takes no expiry of a weak fencer's lease as a proof. So the long deadline stays safe, even if the
+//! policy changes while the agent is down. Where an expiry may count, there is no grace period, because the
+//! failover of a dead host would then need an approval.
+
+use super::{Effect, Machine, Notice};
+use crate::agent::Halt;
+use crate::id::RenewalNumber;
+use crate::limits::AGENT_GRACE_MS;
+use crate::mutant::{Mutant, leaves_out};
+use crate::spec::Mode;
+use crate::time::{Micros, Reading};
+
+/// An agent that stops waits at most this long for one more renewal, which gives its next start nearly a whole
+/// lease to take over.
+const LAST_RENEWAL_WITHIN: Micros = Micros::from_ms(500);
+/// It waits longer for the renewal that allows a grace period.
+const GRACE_WITHIN: Micros = Micros::from_ms(1_000);
+
+#[derive(Debug, Default)]
+pub(super) struct Grace {
+    /// When the agent was told to stop.
+    stopped_at: Option<Reading>,
+    /// Renewals call the fencer weak since then.
+    is_requested: bool,
+    is_given: bool,
+    /// The number of the deadline that replaces the grace period of an earlier start.
+    shortened: Option<RenewalNumber>,
+}
+
+impl Machine {
+    pub(super) fn agent_stops(&mut self) {
+        if self.grace.stopped_at.is_none() {
+            self.grace.stopped_at = Some(self.now());
+            self.grace.is_requested = self.allows_grace();
+            self.outbox.hurry();
+        }
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        self.grace.stopped_at.is_some()
+    }
+
+    /// Whether the agent is stopping, and has asked for a grace period.
+    pub(super) fn requests_grace(&self) -> bool {
+        self.grace.is_requested
+    }
+
+    /// Whether an agent that was told to stop has nothing more to wait for. Its server keeps running.
+    pub fn may_exit(&self) -> bool {
+        let Some(stopped_at) = self.grace.stopped_at else { return false };
+        let within = if self.grace.is_requested { GRACE_WITHIN } else { LAST_RENEWAL_WITHIN };
+        let is_done = match self.grace.is_requested {
+            true => self.grace.is_given,
+            false => self.renewed_since_stop().is_some(),
+        };
+        is_done || !self.holds_lease() || self.now().since(stopped_at) >= within
+    }
+
+    /// When the newest acknowledged renewal was sent, if that was after the order to stop.
+    fn renewed_since_stop(&self) -> Option<Reading> {
+        let (stopped_at, sent) = self.grace.stopped_at.zip(self.session()?.renewed_at)?;
+        stopped_at.is_before(sent).then_some(sent)
+    }
+
+    /// Whether standbys alone fence this primary, so that no proof needs its deadline.
+    fn allows_grace(&self) -> bool {
+        let Some(told) = self.instruction() else { return false };
+        let needs_deadline = told.spec.lapse_may_count(self.me())
+            || told.site.is_some()
+            || !self.book.may_hold()
+            || self.lease.hold.is_limited()
+            || self.is_rpo_enforced()
+            || !self.local.tampered(&self.view, self.now()).is_empty();
+        self.holds_lease()
+            && self.local.serves()
+            && self.view.halt == Halt::No
+            && self.lease.terms.as_ref().is_some_and(|terms| terms.disarms_for.is_none())
+            && (!needs_deadline || leaves_out(Mutant::GraceNeedsQuorum))
+    }
+
+    /// Whether the fencer may have a later deadline than a lease or a certificate gives.
+    pub(super) fn may_outlast_lease(&self) -> bool {
+        let is_shortening = self.grace.shortened.is_some_and(|it| self.facts.fencer.number < it);
+        self.grace.is_requested
+            || (self.has_long_deadline() || is_shortening)
+                && !leaves_out(Mutant::WeakUntilShortened)
+    }
+
+    fn has_long_deadline(&self) -> bool {
+        let terms = self.lease.terms.as_ref();
+        let ttls = self.session().map(|it| it.ttl_ms).into_iter().chain(terms.map(|it| it.ttl_ms));
+        let latest = ttls.max().map(|ttl_ms| self.now().plus(Micros::from_ms(ttl_ms)));
+        terms.is_none_or(|it| it.mode == Mode::Quorum)
+            && latest.zip(self.facts.fencer.deadline).is_some_and(|(most, it)| most.is_before(it))
+    }
+
+    /// Starts the grace period, or ends the one that an earlier start has left. `until` is the end of the right.
+    pub(super) fn judge_grace(&mut self, until: Reading) {
+        let is_recorded = self.session().is_some_and(|it| it.is_weak_committed);
+        if !self.grace.is_requested {
+            if is_recorded && self.grace.shortened.is_none() && self.has_long_deadline() {
+                // A deadline only rises (F2), unless it is removed first.
+                self.disarm(None);
+                let arm = self.next_arm(until);
+                self.grace.shortened = Some(arm.number);
+                self.emit(Effect::Arm(arm));
+            }
+            return;
+        }
+        let sent = match leaves_out(Mutant::GraceAfterCommit) {
+            true => self.grace.stopped_at,
+            false => self.renewed_since_stop().filter(|_| is_recorded),
+        };
+        if let Some(sent) = sent.filter(|_| !self.grace.is_given && self.allows_grace()) {
+            self.grace.is_given = true;
+            let arm = self.next_arm(sent.plus(self.lasts(AGENT_GRACE_MS)));
+            self.emit(Effect::Arm(arm));
+            self.log(Notice::Grace);
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! What the log and the leader make of a primary that outlives its lease in a pause (E5) or a grace period (E6).
+
+use regent_formats::Format;
+
+use super::bench::*;
+use crate::command::{Command, RoleCommand};
+use crate::id::Nonce;
+use crate::limits::AGENT_GRACE_MS;
+use crate::mutant::{Mutant, with};
+use crate::role::{FenceKind, OutProof};
+use crate::spec::Mode;
+use crate::state::State;
+use crate::state::version::EVIDENCE_LEVEL;
+
+const RUN: Nonce = Nonce(9);
+
+impl Bench {
+    fn set_pause(&mut self, paused: bool) {
+        let command = RoleCommand::SetPause { paused, reason: "maintenance".into() };
+        self.apply(Command::Role(service(), command));
+    }
+
+    /// A service whose primary has renewed during a pause, under the fencer [`RUN`].
+    fn paused(mode: Mode, level: u32) -> Self {
+        let mut bench = Self::established_at(spec(mode), level);
+        bench.run = RUN;
+        bench.reopen("a");
+        bench.set_pause(true);
+        bench.pause = bench.role().paused.as_ref().map(|pause| pause.since);
+        bench.run(500);
+        bench
+    }
+}
+
+#[test]
+fn a_lease_that_expired_in_a_pause_continues_in_its_epoch_only_under_the_same_fencer() {
+    for (run, level, continues) in [
+        (RUN, EVIDENCE_LEVEL, true),
+        (Nonce(8), EVIDENCE_LEVEL, false),
+        (RUN, EVIDENCE_LEVEL - 1, false),
+    ] {
+        let mut bench = Bench::paused(Mode::Lease, level);
+        let epoch = bench.role().epoch;
+        bench.let_lease_lapse();
+        bench.run = run;
+        bench.run(1_000);
+        assert_eq!(bench.role().lease.is_some(), continues, "the route is back before the resume");
+        bench.set_pause(false);
+        bench.pause = None;
+        bench.run(10_000);
+        assert_eq!((bench.role().epoch == epoch, bench.open().len()), (continues, 1));
+    }
+}
+
+#[test]
+fn a_resume_leaves_the_agent_time_for_its_new_session() {
+    let mut bench = Bench::paused(Mode::Lease, EVIDENCE_LEVEL);
+    bench.proposals();
+    bench.let_lease_lapse();
+    bench.set_pause(false);
+    bench.decide_for(&["a", "b", "c"], 1_000);
+    assert_eq!(bench.proposals(), [""; 0]);
+}
+
+#[test]
+fn detached_standbys_fence_a_paused_primary_unless_its_commits_skip_them() {
+    for (tampered, out) in
+        [("", Some(OutProof::QuorumRevoked)), ("synchronous_commit is off", None)]
+    {
+        let mut bench = Bench::paused(Mode::Quorum, EVIDENCE_LEVEL);
+        bench.says("a", |seen| seen.tampered = tampered.into());
+        bench.decide_and_apply();
+        bench.cut(&["a"], true, 0);
+        bench.open_fence(FenceKind::Failover { verdict: "by hand".into(), to: None });
+        bench.run(5_000);
+        assert_eq!(bench.operation().out, out, "{:#?}", bench.lines);
+    }
+}
+
+#[test]
+fn after_a_restore_no_standby_is_promoted_while_the_former_primary_may_have_a_grace_period() {
+    let mut bench = Bench::established(spec(Mode::Quorum)).restored_with_only(&["b", "c"]);
+    bench.run(AGENT_GRACE_MS);
+    assert_eq!(bench.holder(), "");
+    bench.run(5_000);
+    assert_eq!(bench.holder(), "b");
+}
+
+#[test]
+fn formats_of_a_lease_that_expired_in_a_pause_are_read_and_written_as_each_release_did() {
+    let mut bench = Bench::paused(Mode::Lease, EVIDENCE_LEVEL);
+    bench.let_lease_lapse();
+    let decode = |bytes: &[u8]| State::decode_snapshot(bytes).map_err(|why| why.to_string());
+    Format::new(env!("CARGO_MANIFEST_DIR"), "snapshot-11-paused", &State::encode_snapshot, &decode)
+        .without(&["index", "by_owner", "mixer"])
+        .check_cases(vec![("expired", bench.state)]);
+}
+
+#[test]
+fn each_rule_of_maintenance_left_out_fails_its_test() {
+    let tests: [(Mutant, fn()); 3] = [
+        (
+            Mutant::HoldOfSameFencer,
+            a_lease_that_expired_in_a_pause_continues_in_its_epoch_only_under_the_same_fencer,
+        ),
+        (
+            Mutant::UnprotectedPauseAsks,
+            detached_standbys_fence_a_paused_primary_unless_its_commits_skip_them,
+        ),
+        (
+            Mutant::RestoreAwaitsGrace,
+            after_a_restore_no_standby_is_promoted_while_the_former_primary_may_have_a_grace_period,
+        ),
+    ];
+    for (mutant, test) in tests {
+        assert!(with(Some(mutant), || std::panic::catch_unwind(test)).is_err(), "{mutant:?}");
+    }
+}

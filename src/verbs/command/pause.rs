@@ -1,0 +1,252 @@
+//! `regent pause` and `regent resume`. Both say what happens to the primary without its agent, because operators
+//! pause a service in order to stop its agents.
+
+use std::time::Duration;
+
+use regent_core::spec::{Mode, Policy};
+use regent_rpc::convert::topology::service_in;
+use regent_rpc::method;
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::observation::{Run, WithoutAgent};
+use serde_json::json;
+use tokio::time::Instant;
+
+use crate::connect::Cluster;
+use crate::context::Context;
+use crate::error::Outcome;
+use crate::render::json;
+
+/// A fencer is disarmed after the next renewal, so a longer wait means trouble with the primary's agent.
+const DISARMED_WITHIN: Duration = Duration::from_secs(10);
+const LOOK_AGAIN: Duration = Duration::from_millis(100);
+/// An agent whose last report is older is not expected to hear of the pause.
+const SILENT_MS: u64 = 3_000;
+
+/// Options of `pause` and `resume`.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// The service
+    pub service: String,
+    /// Reason, for the audit chain
+    #[arg(long)]
+    pub reason: String,
+}
+
+/// What is known about the fencer of a paused primary.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Fencer {
+    /// No primary runs, so there is nothing to disarm.
+    NoPrimary,
+    Disarmed,
+    /// It keeps its deadline because of this policy key.
+    KeepsDeadline(&'static str),
+    /// The agent has not confirmed the pause yet.
+    Pending,
+    AgentSilent,
+    /// The agent or the leader is of a release that does not report the fencer's state.
+    OlderRelease(Mode),
+    /// The coordinators could not be asked, for this reason.
+    Unknown(String),
+}
+
+impl Fencer {
+    fn of(policy: &Policy, answer: &v1::ExplainResponse) -> Self {
+        let Some(role) = answer.role.as_ref().filter(|role| !role.holder.is_empty()) else {
+            return Self::NoPrimary;
+        };
+        if let Some(key) = policy.deadline_in_pause() {
+            return Self::KeepsDeadline(key);
+        }
+        let Some(seen) = primary_report(answer) else { return Self::AgentSilent };
+        // A report from before this pause could be about an earlier one.
+        let is_recorded = role.paused.as_ref().is_some_and(|it| renewed_pause(answer) >= it.since);
+        match seen.without_agent() {
+            _ if seen.run() == Run::Down => Self::NoPrimary,
+            WithoutAgent::KeepsRunning if is_recorded => Self::Disarmed,
+            WithoutAgent::Unspecified
+                if role.fence.is_none() && (is_recorded || policy.mode == Mode::Quorum) =>
+            {
+                Self::OlderRelease(policy.mode)
+            }
+            _ => Self::Pending,
+        }
+    }
+
+    /// `None` means that this is not known.
+    fn is_disarmed(&self) -> Option<bool> {
+        match self {
+            Self::Disarmed => Some(true),
+            Self::KeepsDeadline(_) => Some(false),
+            _ => None,
+        }
+    }
+
+    fn warning(&self, primary: &str) -> Option<String> {
+        let cause = match self {
+            Self::NoPrimary | Self::Disarmed => return None,
+            Self::KeepsDeadline(key) => {
+                return Some(format!(
+                    "Because of policy.{key}, the fencer of primary {primary} keeps its deadline. It kills the \
+                     server within seconds if you stop that agent, so switch over first. You can stop the \
+                     coordinators and the other agents"
+                ));
+            }
+            Self::OlderRelease(Mode::Lease) => {
+                return Some(format!(
+                    "The agent of primary {primary} has received the pause. It or the leader is of an older \
+                     release, so `regent resume` may restart the primary after a long stop of its agent"
+                ));
+            }
+            Self::OlderRelease(Mode::Quorum) => {
+                format!("The agent of primary {primary} or the leader is of an older release")
+            }
+            Self::Pending => format!("The agent of primary {primary} has not confirmed the pause"),
+            Self::AgentSilent => format!("The agent of primary {primary} does not report"),
+            Self::Unknown(why) => format!("The state of the primary is unknown: {why}"),
+        };
+        Some(format!(
+            "{cause}. Its fencer may still kill the server when the agent or the coordinators are down"
+        ))
+    }
+}
+
+/// The recent report of the primary's agent.
+fn primary_report(answer: &v1::ExplainResponse) -> Option<&v1::Observation> {
+    let primary = &answer.role.as_ref()?.holder;
+    let fact = answer.instances.iter().find(|it| it.instance == *primary)?.fact.as_ref()?;
+    fact.observation.as_ref().filter(|_| fact.lost_ms.is_none() && fact.age_ms <= SILENT_MS)
+}
+
+/// The pause in the primary's last committed renewal, or 0 if there is none.
+fn renewed_pause(answer: &v1::ExplainResponse) -> u64 {
+    let epoch = answer.role.as_ref().map(|role| &role.epoch);
+    let last = answer.said.as_ref().filter(|said| Some(&said.epoch) == epoch);
+    last.and_then(|said| said.report.as_ref()).map_or(0, |report| report.pause)
+}
+
+async fn explain(cluster: &Cluster, service: &str) -> Outcome<v1::ExplainResponse> {
+    let request = v1::ExplainRequest { service: service.to_owned() };
+    cluster.call("read the state of the primary", method::EXPLAIN, &request).await
+}
+
+/// Waits until the primary's fencer has obeyed the pause, or will not. Returns the primary too.
+async fn await_fencer(cluster: &Cluster, service: &str) -> Result<(Fencer, String), String> {
+    let request = v1::GetServiceRequest { name: service.to_owned(), read: None };
+    let found = cluster.call("read the policy", method::GET_SERVICE, &request).await;
+    let row = found.map_err(|error| error.to_string())?.service.ok_or("the service is gone")?;
+    let policy = service_in(row).map_err(|error| error.to_string())?.spec.policy;
+    let end = Instant::now() + DISARMED_WITHIN;
+    loop {
+        let answer = explain(cluster, service).await.map_err(|error| error.to_string())?;
+        let fencer = Fencer::of(&policy, &answer);
+        if fencer != Fencer::Pending || Instant::now() >= end {
+            return Ok((fencer, answer.role.map(|role| role.holder).unwrap_or_default()));
+        }
+        tokio::time::sleep(LOOK_AGAIN).await;
+    }
+}
+
+/// Runs `pause`. The pause is in force whatever the fencer does, so its state never fails the command.
+pub async fn pause(context: &Context, Args { service, reason }: Args) -> Outcome {
+    let cluster = Cluster::open(&context.globals)?;
+    let request = v1::PauseRequest { request: cluster.request(), service: service.clone(), reason };
+    let stamp = cluster.call(&format!("pause {service:?}"), method::PAUSE, &request).await?.stamp;
+    let (fencer, primary) = await_fencer(&cluster, &service)
+        .await
+        .unwrap_or_else(|why| (Fencer::Unknown(why), String::new()));
+    let paused = format!("{service} is paused: no automatic failover until `regent resume`");
+    context.out.value(
+        || {
+            let (stamp, disarmed) = (json::stamp(&stamp), fencer.is_disarmed());
+            json!({ "service": service, "paused": true, "fencer_disarmed": disarmed, "stamp": stamp })
+        },
+        || match fencer {
+            Fencer::Disarmed => format!(
+                "{paused}\nprimary {primary} keeps running if you stop the agents or the coordinators"
+            ),
+            _ => paused.clone(),
+        },
+    );
+    fencer.warning(&primary).inspect(|warning| context.out.note(warning));
+    Ok(())
+}
+
+/// Runs `resume`.
+pub async fn resume(context: &Context, Args { service, reason }: Args) -> Outcome {
+    let cluster = Cluster::open(&context.globals)?;
+    let request =
+        v1::ResumeRequest { request: cluster.request(), service: service.clone(), reason };
+    let stamp = cluster.call(&format!("resume {service:?}"), method::RESUME, &request).await?.stamp;
+    context.out.value(
+        || json!({ "service": service, "paused": false, "stamp": json::stamp(&stamp) }),
+        || format!("{service} is watched over again"),
+    );
+    warn_if_unstoppable(context, &cluster, &service).await;
+    Ok(())
+}
+
+/// Warns if the primary's fencer was disarmed for a pause, and its agent is not there to arm it or to stop it.
+pub(super) async fn warn_if_unstoppable(context: &Context, cluster: &Cluster, service: &str) {
+    /// A failover must not wait for a warning.
+    const WITHIN: Duration = Duration::from_millis(300);
+    let Ok(Ok(answer)) = tokio::time::timeout(WITHIN, explain(cluster, service)).await else {
+        return;
+    };
+    let is_unstoppable = renewed_pause(&answer) > 0 && primary_report(&answer).is_none();
+    if let Some(v1::Role { holder, .. }) = answer.role.filter(|_| is_unstoppable) {
+        context.out.note(&format!(
+            "The agent of primary {holder} does not report, and a pause has disarmed its fencer. Regent cannot \
+             stop that server until the agent is back. After a failover it would still accept connections, so \
+             start the agent or stop the server"
+        ));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The answer for a service that was paused at revision 9, whose primary has last renewed under `pause`.
+    fn answer(
+        pause: u64,
+        without_agent: WithoutAgent,
+        lost_ms: Option<u64>,
+    ) -> v1::ExplainResponse {
+        let mut seen = v1::Observation::default();
+        seen.set_run(Run::Primary);
+        seen.set_without_agent(without_agent);
+        let fact = Some(v1::Fact { age_ms: 100, lost_ms, observation: Some(seen) });
+        let paused = Some(v1::RolePause { since: 9, ..Default::default() });
+        let report = Some(v1::HolderReport { pause, ..Default::default() });
+        v1::ExplainResponse {
+            role: Some(v1::Role { holder: "pg1".into(), paused, ..Default::default() }),
+            instances: vec![v1::InstanceView {
+                instance: "pg1".into(),
+                fact,
+                ..Default::default()
+            }],
+            said: Some(v1::LastRenewal { report, ..Default::default() }),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn only_a_connected_agent_that_has_obeyed_this_pause_counts_as_disarmed() {
+        use WithoutAgent::{KeepsRunning, KilledAtDeadline, Unspecified};
+        let mut policy = Policy::default_for(Mode::Quorum);
+        for (answer, wanted) in [
+            (answer(9, KeepsRunning, None), Fencer::Disarmed),
+            (answer(9, KilledAtDeadline, None), Fencer::Pending),
+            (answer(5, KeepsRunning, None), Fencer::Pending),
+            (answer(9, KeepsRunning, Some(1)), Fencer::AgentSilent),
+            (answer(0, Unspecified, None), Fencer::OlderRelease(Mode::Quorum)),
+        ] {
+            let found = Fencer::of(&policy, &answer);
+            let warns = found.warning("pg1").is_some_and(|text| text.contains("kill"));
+            assert_eq!((warns, &found), (wanted != Fencer::Disarmed, &wanted));
+        }
+        policy.placement.hold_limit_ms = 9_000;
+        let found = Fencer::of(&policy, &answer(0, KilledAtDeadline, None));
+        assert_eq!(found, Fencer::KeepsDeadline("hold_limit_ms"));
+    }
+}
