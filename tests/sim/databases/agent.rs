@@ -89,6 +89,8 @@ pub struct Agent {
     /// The session that is being opened.
     pub(super) opening: u64,
     pub(super) cutover: Part,
+    /// For how long it stays down after a deliberate stop.
+    pub(super) down_for: Time,
     /// When the machine wants its next tick, and when the next timer fires.
     wake: Time,
     timer: Time,
@@ -171,6 +173,7 @@ impl World {
             linking: 0,
             opening: 0,
             cutover: Part::default(),
+            down_for: 0,
             wake: 0,
             timer: Time::MAX,
         });
@@ -184,13 +187,20 @@ impl World {
 
     /// An agent ends; what runs goes on running under the fencer. Its sockets close.
     pub fn die(&mut self, i: usize) {
+        if self.hosts[i].agent.is_some() {
+            let wait = self.random.between(20 * MS, 3 * SECOND);
+            self.die_for(i, wait);
+        }
+    }
+
+    /// The same, and the next agent starts after `wait`.
+    pub fn die_for(&mut self, i: usize, wait: Time) {
         if self.hosts[i].agent.take().is_none() {
             return;
         }
         for id in self.streams_of(End::Instance(i)) {
             self.later(2 * MS, Place::World, move |world| world.end_stream(id));
         }
-        let wait = self.random.between(20 * MS, 3 * SECOND);
         self.later(wait, Place::Host(i), move |world| world.born(i));
     }
 
@@ -204,6 +214,10 @@ impl World {
             }
         }
         self.direct_worker(i);
+        if self.agent(i).machine.may_exit() {
+            let (place, wait) = (self.agent_place(i), self.agent(i).down_for);
+            self.later(MS, place, move |world| world.die_for(i, wait));
+        }
     }
 
     fn facts(&mut self, i: usize) -> Facts {
@@ -228,9 +242,11 @@ impl World {
     }
 
     /// The deadline is that of the fencer's last answer, `status`. Each start of the agent takes the fencer
-    /// for a new run, so that a restarted agent is a stranger to the lease (E2).
-    fn fencer_facts(&self, i: usize, status: Status, run: Nonce) -> FencerFacts {
+    /// for a new run, so that a restarted agent is a stranger to the lease (E2), except in the profile `maintenance`.
+    fn fencer_facts(&self, i: usize, status: Status, start: Nonce) -> FencerFacts {
         let host = &self.hosts[i];
+        let is_same_run = self.options.profile == super::Profile::Maintenance;
+        let run = if is_same_run { Nonce(host.boot << 32 | host.fencer.life) } else { start };
         let last_end = host.fencer.receipt.as_ref().map(|receipt| LastEnd {
             sequence: receipt.sequence,
             by: if receipt.fencer == Nonce(host.fencer.life) { run } else { Nonce(0) },
@@ -244,7 +260,12 @@ impl World {
             boot: MachineBoot(host.boot),
             is_armed: self.plan.armed() == Armed::Armed,
             is_busy: host.runs_fenced(),
-            started_at: host.runs_fenced().then(Reading::default),
+            // Any instant before the present one tells two runs of the server apart.
+            started_at: host
+                .server
+                .as_ref()
+                .filter(|it| it.fenced)
+                .map(|it| Reading::at_us(it.run)),
             is_unbounded: status.unbounded,
             number: status.lease.number,
             deadline: status.lease.until,
@@ -347,6 +368,7 @@ impl World {
             Notice::StaleDirective { .. } => stats.stale += 1,
             Notice::StaleCutoverOrder => stats.cutovers.late_orders += 1,
             Notice::Paused(_) => stats.paused += 1,
+            Notice::Grace => stats.graces += 1,
             Notice::Directed(directive) if matches!(directive.order, Order::Detach { .. }) => {
                 self.after_detach(i);
             }

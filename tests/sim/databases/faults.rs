@@ -66,6 +66,12 @@ pub enum Fault {
     Move,
     /// An operator asks for a restart or a reinit.
     Work,
+    /// The agent of a primary restarts while no coordinator can see that.
+    RestartUnseen,
+    /// An operator stops the primary's agent.
+    AgentStops,
+    /// The same during a pause.
+    AgentStopsInPause,
 }
 
 /// How often what happens.
@@ -165,6 +171,9 @@ impl Profile {
             Self::Flaps => &[(Flap, 1)],
             Self::Splits => &[(Split, 4), (ServerDies, 1)],
             Self::Pauses | Self::Upgrades => &[(PauseAndCut, 4), (ServerDies, 1)],
+            Self::Maintenance => {
+                &[(RestartUnseen, 4), (AgentStops, 3), (AgentStopsInPause, 3), (Policy, 1)]
+            }
             Self::Heirs => &[(HeirDies, 4), (ServerDies, 1)],
             Self::Approvals => &[(ApprovedDies, 4), (ServerDies, 1)],
             Self::Weak => &[
@@ -428,6 +437,9 @@ impl World {
             Fault::ApprovedDies => self.approved_dies(),
             Fault::HostIsCloned => self.host_is_cloned(i),
             Fault::PauseAndCut => self.pause_and_cut(),
+            Fault::RestartUnseen => self.restart_unseen(),
+            Fault::AgentStops => self.stop_agent(),
+            Fault::AgentStopsInPause => self.stop_agent_in_pause(),
             Fault::Rogue => self.rogue(i),
             Fault::RegionIsCut => self.cut_region(),
             Fault::Work => self.ask_for_work(),

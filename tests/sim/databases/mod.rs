@@ -33,6 +33,7 @@ mod futile;
 mod hook;
 mod host;
 mod link;
+mod maintenance;
 mod names;
 mod net;
 mod order;
@@ -121,11 +122,13 @@ pub enum Profile {
     Cutovers,
     /// Restarts, reinits, and new names of streams.
     Upkeep,
+    /// Agents that are stopped or restarted under a fencer that keeps running.
+    Maintenance,
 }
 
 impl Profile {
     /// Every one, with its name on the command line.
-    pub const ALL: [(Self, &'static str); 22] = [
+    pub const ALL: [(Self, &'static str); 23] = [
         (Self::Mixed, "mixed"),
         (Self::Quiet, "quiet"),
         (Self::Cuts, "cuts"),
@@ -148,6 +151,7 @@ impl Profile {
         (Self::Proofs, "proofs"),
         (Self::Cutovers, "cutovers"),
         (Self::Upkeep, "upkeep"),
+        (Self::Maintenance, "maintenance"),
     ];
 }
 
@@ -251,6 +255,10 @@ pub struct Stats {
     pub overlaps: u64,
     /// Fencers that lost their deadline for a pause.
     pub paused: u64,
+    /// Fencers that got a grace period.
+    pub graces: u64,
+    /// Health checks that named a primary whose agent had only its stored record.
+    pub continued: u64,
     /// Switchovers that were announced.
     pub announced: u64,
     /// Grants to an instance that held the end of a resignation.
@@ -323,6 +331,8 @@ impl Stats {
         self.asked += other.asked;
         self.overlaps += other.overlaps;
         self.paused += other.paused;
+        self.graces += other.graces;
+        self.continued += other.continued;
         self.announced += other.announced;
         self.resigned += other.resigned;
         self.taken_over += other.taken_over;

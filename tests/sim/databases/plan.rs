@@ -96,6 +96,7 @@ impl Plan {
             answers: match options.profile {
                 Profile::Upgrades | Profile::Approvals | Profile::Regions => 900,
                 Profile::Rogue | Profile::Splits | Profile::Weak | Profile::Cutovers => 300,
+                Profile::Maintenance => 600,
                 _ if random.chance(150) => 300,
                 _ => 0,
             },
@@ -106,7 +107,7 @@ impl Plan {
             between: match options.profile {
                 Profile::Flaps | Profile::Splits | Profile::Heirs => 9 * SECOND,
                 Profile::Upgrades | Profile::Approvals | Profile::Regions => 12 * SECOND,
-                Profile::Cutovers => 9 * SECOND,
+                Profile::Cutovers | Profile::Maintenance => 9 * SECOND,
                 Profile::Rates => 50 * SECOND,
                 _ => [SECOND, 3 * SECOND, 6 * SECOND, 12 * SECOND][random.index(4)],
             },
@@ -160,7 +161,8 @@ impl Plan {
             }
             Some(_) => false,
         };
-        let blocks = is_drawn && options.profile == Profile::Regions;
+        let is_regional = matches!(options.profile, Profile::Regions | Profile::Maintenance);
+        let blocks = is_drawn && is_regional && self.far > 0;
         let holds = is_drawn && self.mode == Mode::Lease && options.profile != Profile::Twins;
         Self {
             holds,
@@ -182,7 +184,8 @@ impl Plan {
                 | Profile::Twins
                 | Profile::Regions
                 | Profile::Proofs
-                | Profile::Cutovers,
+                | Profile::Cutovers
+                | Profile::Maintenance,
             ) => (FEATURE_LEVEL, None),
             (0..8, Profile::Upgrades) => {
                 (ROLES_LEVEL, Some(random.between(levels / 3, levels.max(3 * SECOND))))
@@ -196,7 +199,8 @@ impl Plan {
     /// Some services are in two regions. A region that is short of one host for good has too few standbys.
     /// Rules that are left out are sought in one region: there the sets are larger.
     fn over_regions(self, options: &Options, random: &mut Random) -> Self {
-        if options.profile == Profile::Regions {
+        let is_maintained = options.profile == Profile::Maintenance;
+        if options.profile == Profile::Regions || is_maintained && random.chance(400) {
             let (scope, hold_limit_ms) = match self.mode {
                 Mode::Quorum => (SyncScope::Region, 9_000),
                 Mode::Lease => (SyncScope::Everywhere, 0),
@@ -210,7 +214,7 @@ impl Plan {
                 ..self
             };
         }
-        if options.mutant.is_some() {
+        if options.mutant.is_some() || is_maintained {
             return self;
         }
         let could = self.mode == Mode::Quorum && self.instances > 2 && !self.missing;

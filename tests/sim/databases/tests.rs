@@ -195,6 +195,17 @@ fn witnesses_bound_the_loss_of_a_hold_in_lease_mode_and_of_a_hard_rpo() {
 }
 
 #[test]
+fn holds_and_pauses_outlive_the_agent_and_break_no_promise() {
+    for mode in [Mode::Quorum, Mode::Lease] {
+        let options =
+            Options { profile: Profile::Maintenance, mode: Some(mode), ..Options::default() };
+        let stats = sum(&options, 40);
+        assert!(stats.continued > 500 && stats.paused > 10 && stats.grants > 60, "{stats:?}");
+        assert_eq!(stats.graces > 0, mode == Mode::Quorum, "{stats:?}");
+    }
+}
+
+#[test]
 fn readers_are_sent_away_before_their_standby_is_promoted() {
     for mode in [Mode::Quorum, Mode::Lease] {
         let options =
