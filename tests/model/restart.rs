@@ -1,8 +1,8 @@
 //! protocol.md K10: a hold survives a restart of the agent that the log does not see.
 //!
-//! The log proves the end of a primary by the promises of its last committed renewal: its witnesses (K8) and its
-//! hold limit (K6). A new agent knows only the record on its disk, so that record must never promise less. A
-//! hard RPO (H7) binds in the same way as the witnesses, and is left out.
+//! The log proves the end of a primary by the promises of its last committed renewal: its witnesses (K8) and
+//! its hold limit (K6). A new agent knows only the record on its disk, so that record must never promise
+//! less. A hard RPO (H7) binds in the same way as the witnesses, and is left out.
 
 use stateright::{Model, Property};
 

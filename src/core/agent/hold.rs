@@ -66,7 +66,8 @@ impl Hold {
         self.told = limit;
     }
 
-    /// An earlier start of the agent was bound by this limit, and had a renewal that was sent at `renewed` (K10).
+    /// An earlier start of the agent was bound by this limit, and had a renewal that was sent at `renewed`
+    /// (K10).
     pub fn continues(&mut self, promised: Limit, renewed: Option<Reading>) {
         (self.promised, self.renewed) = (promised, renewed);
     }

@@ -7,7 +7,8 @@
 //! a new promise ──> the record covers it ──> renewals make it ──> none of them can be the last in the log
 //!                                                                 ──> the record may drop it
 //! ```
-//! Without a record any promise is safe, because the next start then has no right until it reaches a coordinator.
+//! Without a record any promise is safe, because the next start then has no right until it reaches a
+//! coordinator.
 
 use serde::{Deserialize, Serialize};
 
@@ -28,7 +29,8 @@ pub struct HoldRecord {
     pub obligations: Obligations,
     /// The ttl of the last lease. A certificate of the witnesses lasts as long (K7).
     pub lease_ttl_ms: u64,
-    /// When an acknowledged renewal was sent. The hold limit counts from there, so a restart cannot extend it.
+    /// When an acknowledged renewal was sent. The hold limit counts from there, so a restart cannot extend
+    /// it.
     pub renewed_at: Option<Reading>,
 }
 
@@ -67,8 +69,9 @@ impl Obligations {
             == (witnesses(self), &self.promises.rpo, self.limit)
     }
 
-    /// The part of `wanted` that these obligations cover. A renewal without a hold promises that the primary ends
-    /// with its lease, so if too little is covered, `named` is repeated, the hold of the renewals so far.
+    /// The part of `wanted` that these obligations cover. A renewal without a hold promises that the primary
+    /// ends with its lease, so if too little is covered, `named` is repeated, the hold of the renewals so
+    /// far.
     pub fn allow(&self, wanted: Self, named: Option<&HoldPromise>) -> Self {
         let Promises { hold, rpo } = wanted.promises;
         let hold = match (&self.promises.hold, hold) {

@@ -23,7 +23,8 @@
 //! - [`outside`]: which host of an outside primary it follows (O).
 //! - [`room`]: whether a new copy fits on the disk, and what may go for it.
 //! - [`right`]: until when it may serve writes, lease (C1) or certificate (K), and be named (S8).
-//! - [`terms`]: the part of an instruction that this right depends on. [`hold_record`]: how it survives a restart (K10).
+//! - [`terms`]: the part of an instruction that this right depends on. [`hold_record`]: how it survives a
+//!   restart (K10).
 
 pub mod calm;
 pub mod conditions;

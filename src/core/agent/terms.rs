@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::hold::Limit;
 use super::messages::Instruction;
 use crate::id::{InstanceName, Revision};
 use crate::spec::{CoordinatorLoss, LoweredSync, Mode, Policy};
@@ -21,15 +20,16 @@ pub struct Terms {
     pub ttl_ms: u64,
     /// The primary may continue without the coordinators (protocol.md K).
     pub holds: bool,
-    /// The hold limit. A pause suspends it.
-    pub hold_limit: Limit,
+    /// The hold limit, or 0 if there is none. A pause suspends it.
+    pub hold_limit_ms: u64,
     /// The hard RPO, unless a failover has lifted it (H7).
     pub hard_rpo: Option<HardRpo>,
     /// The policy refuses sessions that lower `synchronous_commit`.
     pub is_strict: bool,
     /// The service is paused.
     pub is_paused: bool,
-    /// The pause for which the fencer gives up its deadline (E5). It is `None` if the policy keeps the deadline.
+    /// The pause for which the fencer gives up its deadline (E5). It is `None` if the policy keeps the
+    /// deadline.
     pub disarms_for: Option<FencerPause>,
 }
 
@@ -58,7 +58,7 @@ impl Terms {
             mode: policy.mode,
             ttl_ms: policy.ttl_ms,
             holds: policy.on_coordinator_loss == CoordinatorLoss::Hold,
-            hold_limit: Limit::of_ms(policy.placement.hold_limit_ms),
+            hold_limit_ms: policy.placement.hold_limit_ms,
             hard_rpo: None,
             is_strict: policy.on_lowered_sync == LoweredSync::Strict,
             is_paused: false,
@@ -74,7 +74,7 @@ impl Terms {
         let standbys = || told.spec.remote_heirs(me).cloned().collect();
         let disarms = policy.deadline_in_pause().is_none() && told.site.is_none();
         Self {
-            hold_limit: if told.paused.is_some() { Limit::None } else { unpaused.hold_limit },
+            hold_limit_ms: if told.paused.is_some() { 0 } else { unpaused.hold_limit_ms },
             hard_rpo: rpo_ms.map(|ms| HardRpo { ms, standbys: standbys() }),
             is_paused: told.paused.is_some(),
             disarms_for: told
@@ -87,9 +87,10 @@ impl Terms {
 
     /// Gives a new pause a number above `obeyed`, the last pause for which the fencer was disarmed.
     ///
-    /// The fencer refuses a lower number, and revisions go back when the coordinators are restored from a backup.
-    /// An equal number would let the agent believe that the fencer is already disarmed for this pause, which is
-    /// true only for an agent that has just started. `before` are the terms that these replace.
+    /// The fencer refuses a lower number, and revisions go back when the coordinators are restored from a
+    /// backup. An equal number would let the agent believe that the fencer is already disarmed for this
+    /// pause, which is true only for an agent that has just started. `before` are the terms that these
+    /// replace.
     pub fn number_pause(&mut self, before: Option<&Self>, obeyed: Revision) {
         let Some(pause) = &mut self.disarms_for else { return };
         match before.and_then(|it| it.disarms_for).filter(|known| known.since == pause.since) {
@@ -101,8 +102,8 @@ impl Terms {
         }
     }
 
-    /// Whether a commit that the sync set has acknowledged can replace the lease (K1). During a pause it always
-    /// can, so that the coordinators can be stopped under every policy.
+    /// Whether a commit that the sync set has acknowledged can replace the lease (K1). During a pause it
+    /// always can, so that the coordinators can be stopped under every policy.
     pub fn certifies(&self) -> bool {
         self.mode == Mode::Quorum && (self.holds || self.disarms_for.is_some())
     }

@@ -186,7 +186,8 @@ pub struct Guarded {
     /// Whether the kernel ends everything at its deadline though agent and fencer are frozen (A3);
     /// `None`: an agent of a release that does not say.
     pub kernel_deadline: Option<bool>,
-    /// What happens to this primary if its agent goes away. `None`: it is no primary, or its agent is too old to say.
+    /// What happens to this primary if its agent goes away. `None`: it is no primary, or its agent is too old
+    /// to say.
     pub without_agent: Option<WithoutAgent>,
 }
 

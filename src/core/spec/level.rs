@@ -23,7 +23,8 @@ impl Policy {
     }
 
     /// The setting for which the primary's fencer keeps its deadline during a pause (E5), if there is one.
-    /// Both are promises about a primary that nobody can reach, and only the deadline keeps them without the agent.
+    /// Both are promises about a primary that nobody can reach, and only the deadline keeps them without the
+    /// agent.
     pub fn deadline_in_pause(&self) -> Option<&'static str> {
         match self.mode {
             Mode::Quorum if self.placement.hold_limit_ms > 0 => Some("hold_limit_ms"),

@@ -1,5 +1,5 @@
-//! `regent pause` and `regent resume`. Both say what happens to the primary without its agent, because operators
-//! pause a service in order to stop its agents.
+//! `regent pause` and `regent resume`. Both say what happens to the primary without its agent, because
+//! operators pause a service in order to stop its agents.
 
 use std::time::Duration;
 
@@ -86,9 +86,9 @@ impl Fencer {
             Self::NoPrimary | Self::Disarmed => return None,
             Self::KeepsDeadline(key) => {
                 return Some(format!(
-                    "Because of policy.{key}, the fencer of primary {primary} keeps its deadline. It kills the \
-                     server within seconds if you stop that agent, so switch over first. You can stop the \
-                     coordinators and the other agents"
+                    "Because of policy.{key}, the fencer of primary {primary} keeps its deadline. It kills \
+                     the server within seconds if you stop that agent, so switch over first. You can stop \
+                     the coordinators and the other agents"
                 ));
             }
             Self::OlderRelease(Mode::Lease) => {
@@ -185,7 +185,8 @@ pub async fn resume(context: &Context, Args { service, reason }: Args) -> Outcom
     Ok(())
 }
 
-/// Warns if the primary's fencer was disarmed for a pause, and its agent is not there to arm it or to stop it.
+/// Warns if the primary's fencer was disarmed for a pause, and its agent is not there to arm it or to stop
+/// it.
 pub(super) async fn warn_if_unstoppable(context: &Context, cluster: &Cluster, service: &str) {
     /// A failover must not wait for a warning.
     const WITHIN: Duration = Duration::from_millis(300);
@@ -195,9 +196,9 @@ pub(super) async fn warn_if_unstoppable(context: &Context, cluster: &Cluster, se
     let is_unstoppable = renewed_pause(&answer) > 0 && primary_report(&answer).is_none();
     if let Some(v1::Role { holder, .. }) = answer.role.filter(|_| is_unstoppable) {
         context.out.note(&format!(
-            "The agent of primary {holder} does not report, and a pause has disarmed its fencer. Regent cannot \
-             stop that server until the agent is back. After a failover it would still accept connections, so \
-             start the agent or stop the server"
+            "The agent of primary {holder} does not report, and a pause has disarmed its fencer. Regent \
+             cannot stop that server until the agent is back. After a failover it would still accept \
+             connections, so start the agent or stop the server"
         ));
     }
 }

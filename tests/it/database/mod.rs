@@ -59,6 +59,7 @@ mod kernel;
 mod last_copy;
 mod lists;
 pub mod load;
+mod maintenance;
 mod neighbours;
 mod notify;
 mod ocean;

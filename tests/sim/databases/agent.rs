@@ -242,7 +242,8 @@ impl World {
     }
 
     /// The deadline is that of the fencer's last answer, `status`. Each start of the agent takes the fencer
-    /// for a new run, so that a restarted agent is a stranger to the lease (E2), except in the profile `maintenance`.
+    /// for a new run, so that a restarted agent is a stranger to the lease (E2), except in the profile
+    /// `maintenance`.
     fn fencer_facts(&self, i: usize, status: Status, start: Nonce) -> FencerFacts {
         let host = &self.hosts[i];
         let is_same_run = self.options.profile == super::Profile::Maintenance;

@@ -1,7 +1,8 @@
-//! Work on the primary's agent: restarts that the log does not see (K10), deliberate stops (E6), and pauses (E5).
+//! Work on the primary's agent: restarts that the log does not see (K10), deliberate stops (E6), and pauses
+//! (E5).
 //!
-//! In this profile a restarted agent finds the same run of its fencer, as a real one does. In all others it is a
-//! stranger to the lease, which is the harder case for the rules of E2.
+//! In this profile a restarted agent finds the same run of its fencer, as a real one does. In all others it
+//! is a stranger to the lease, which is the harder case for the rules of E2.
 
 use regent_core::agent::machine::Event;
 use regent_core::spec::Mode;

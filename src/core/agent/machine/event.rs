@@ -60,7 +60,8 @@ pub enum Event {
         /// When it saw that.
         at: Reading,
     },
-    /// The agent was told to stop. It exits when [`super::Machine::may_exit`] allows, and the server keeps running.
+    /// The agent was told to stop. It exits when [`super::Machine::may_exit`] allows, and the server keeps
+    /// running.
     AgentStops,
     /// The host shuts down.
     HostStops,

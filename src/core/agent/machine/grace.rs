@@ -16,8 +16,8 @@ use crate::mutant::{Mutant, leaves_out};
 use crate::spec::Mode;
 use crate::time::{Micros, Reading};
 
-/// An agent that stops waits at most this long for one more renewal, which gives its next start nearly a whole
-/// lease to take over.
+/// An agent that stops waits at most this long for one more renewal, which gives its next start nearly a
+/// whole lease to take over.
 const LAST_RENEWAL_WITHIN: Micros = Micros::from_ms(500);
 /// It waits longer for the renewal that allows a grace period.
 const GRACE_WITHIN: Micros = Micros::from_ms(1_000);
@@ -100,7 +100,8 @@ impl Machine {
             && latest.zip(self.facts.fencer.deadline).is_some_and(|(most, it)| most.is_before(it))
     }
 
-    /// Starts the grace period, or ends the one that an earlier start has left. `until` is the end of the right.
+    /// Starts the grace period, or ends the one that an earlier start has left. `until` is the end of the
+    /// right.
     pub(super) fn judge_grace(&mut self, until: Reading) {
         let is_recorded = self.session().is_some_and(|it| it.is_weak_committed);
         if !self.grace.is_requested {

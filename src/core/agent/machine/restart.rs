@@ -1,4 +1,5 @@
-//! Keeps the [`HoldRecord`] in the notebook up to date, and continues from it after a restart (protocol.md K10).
+//! Keeps the [`HoldRecord`] in the notebook up to date, and continues from it after a restart (protocol.md
+//! K10).
 
 use super::notes::Purpose;
 use super::{Machine, Notice};
@@ -9,8 +10,9 @@ use crate::id::Nonce;
 use crate::mutant::{Mutant, leaves_out};
 use crate::time::{Micros, Reading};
 
-/// A record that is only stricter than necessary is rewritten at most this often, and so is one after a failed
-/// write. The agent's loop waits for each write, and witnesses come and go just when the disks are busy.
+/// A record that is only stricter than necessary is rewritten at most this often, and so is one after a
+/// failed write. The agent's loop waits for each write, and witnesses come and go just when the disks are
+/// busy.
 const REWRITE_AFTER: Micros = Micros::from_ms(10_000);
 
 #[derive(Debug, Default)]

@@ -67,7 +67,7 @@ impl Machine {
 
     pub(super) fn set_terms(&mut self, terms: Terms) {
         self.view.is_strict = terms.is_strict;
-        self.lease.hold.told(terms.hold_limit);
+        self.lease.hold.told(Limit::of_ms(terms.hold_limit_ms));
         self.lease.terms = Some(terms);
     }
 
@@ -134,14 +134,14 @@ impl Machine {
     }
 
     /// Whether commits may wait for no standby. Only such a primary serves through a pause without any right,
-    /// because the log cannot replace it without its word. Any other one still needs its certificates: an operator
-    /// can fail over during a pause, and the agent must then close the old primary (K3).
+    /// because the log cannot replace it without its word. Any other one still needs its certificates: an
+    /// operator can fail over during a pause, and the agent must then close the old primary (K3).
     fn commits_alone(&self) -> bool {
         self.book.unprotected || self.lease.terms.as_ref().is_some_and(|it| it.mode == Mode::Lease)
     }
 
-    /// A primary that this start has taken over may still admit clients, and no deadline ends that in a pause.
-    /// If it gets no right within a ttl, it counts as open, so that the next step closes it.
+    /// A primary that this start has taken over may still admit clients, and no deadline ends that in a
+    /// pause. If it gets no right within a ttl, it counts as open, so that the next step closes it.
     fn notice_clients(&mut self) {
         let ttl = Micros::from_ms(self.lease.terms.as_ref().map_or(0, |terms| terms.ttl_ms));
         let has_waited = self.local.shut_since.is_some_and(|since| self.now().since(since) >= ttl);

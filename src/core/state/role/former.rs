@@ -191,8 +191,8 @@ impl<'a> Case<'a> {
             }
     }
 
-    /// How long the leader must wait after the last standby has detached. In quorum mode the former primary may
-    /// have a grace period that the restored log does not know of (E6).
+    /// How long the leader must wait after the last standby has detached. In quorum mode the former primary
+    /// may have a grace period that the restored log does not know of (E6).
     pub fn former_wait_ms(&self) -> u64 {
         let known = self.former().map(|former| former.wait_ms);
         let has_grace =

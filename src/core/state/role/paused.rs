@@ -1,5 +1,5 @@
-//! A primary whose last renewal names a pause (protocol.md E5). Its fencer may have no deadline, so the end of its
-//! lease has stopped nothing, and it may continue in its epoch.
+//! A primary whose last renewal names a pause (protocol.md E5). Its fencer may have no deadline, so the end
+//! of its lease has stopped nothing, and it may continue in its epoch.
 
 use super::judge::Case;
 use super::out;
@@ -10,19 +10,20 @@ use crate::state::journal::Draft;
 use crate::state::version::EVIDENCE_LEVEL;
 
 impl Case<'_> {
-    /// Whether the holder's last renewal names a pause. That stays true after `regent resume`, until it renews.
+    /// Whether the holder's last renewal names a pause. That stays true after `regent resume`, until it
+    /// renews.
     pub fn has_renewed_in_pause(&self) -> bool {
         self.last().is_some_and(|last| last.epoch == self.role.epoch && last.report.pause.is_some())
     }
 
-    /// The run of the fencer that may continue in this epoch although the lease has ended. Any other run may be on
-    /// a copy of the host, beside the original.
+    /// The run of the fencer that may continue in this epoch although the lease has ended. Any other run may
+    /// be on a copy of the host, beside the original.
     pub fn paused_fencer(&self) -> Option<Nonce> {
         self.outs?.paused_fencer.filter(|_| self.has_renewed_in_pause())
     }
 
-    /// Whether the primary may acknowledge commits for ever after its standbys have detached, because some of its
-    /// commits skip them and its fencer has no deadline.
+    /// Whether the primary may acknowledge commits for ever after its standbys have detached, because some of
+    /// its commits skip them and its fencer has no deadline.
     pub(super) fn may_commit_alone_for_ever(&self) -> bool {
         self.has_unprotected_commits()
             && self.has_renewed_in_pause()

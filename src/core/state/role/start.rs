@@ -325,8 +325,8 @@ fn bind(
     }
 }
 
-/// Under a hold (K8) or a pause (E5), the expiry of a lease has stopped nothing. The same fencer continues with
-/// a new session, which must not expire before that fencer's deadline.
+/// Under a hold (K8) or a pause (E5), the expiry of a lease has stopped nothing. The same fencer continues
+/// with a new session, which must not expire before that fencer's deadline.
 fn holds_on(draft: &Draft<'_>, spec: &ServiceSpec, role: &ServiceRole, start: &AgentStart) -> bool {
     let case = Case::in_rows(draft.rows(), &spec.name, spec, role, None);
     let ttl_ms = draft.rows().sessions().get(&start.session).map(|session| session.ttl_ms);

@@ -112,6 +112,8 @@ fn a_lowered_setting_is_removed_during_a_block_and_voids_the_promise_until_a_sta
     assert!(rig.serves() && rig.promises().rpo.is_some());
 }
 
+const DISKS: [Disk; 4] = [Disk::Works, Disk::Works, Disk::Fails, Disk::TimesOut];
+
 proptest! {
     #[test]
     fn whatever_fails_the_promises_of_the_last_committed_renewal_hold(
@@ -122,7 +124,7 @@ proptest! {
             2 => (prop::bool::weighted(0.7), prop::bool::weighted(0.7)).prop_map(|(a, b)| Nodes(a, b)),
             1 => prop::bool::weighted(0.3).prop_map(Frozen),
             2 => Just(Restarts),
-            1 => prop::sample::select(&[Disk::Works, Disk::Works, Disk::Fails, Disk::TimesOut][..]).prop_map(Writes),
+            1 => prop::sample::select(&DISKS[..]).prop_map(Writes),
             1 => any::<(bool, bool)>().prop_map(|(holds, blocks)| Declared(holds, blocks)),
         ], 0..40),
     ) {

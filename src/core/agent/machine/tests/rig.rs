@@ -1,6 +1,6 @@
-//! A primary's machine over time. The rig plays the log, the fencer, the agent's disk, clients, and the standbys
-//! `b` and `c`, which are in another region than `a`. After each tick it checks the promises of the last committed
-//! renewal.
+//! A primary's machine over time. The rig plays the log, the fencer, the agent's disk, clients, and the
+//! standbys `b` and `c`, which are in another region than `a`. After each tick it checks the promises of the
+//! last committed renewal.
 
 use super::*;
 use crate::agent::Reports;

@@ -1,4 +1,5 @@
-//! What the log and the leader make of a primary that outlives its lease in a pause (E5) or a grace period (E6).
+//! What the log and the leader make of a primary that outlives its lease in a pause (E5) or a grace period
+//! (E6).
 
 use regent_formats::Format;
 
