@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use regent_rpc::convert::words::Phase;
 use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::placement::OnRpo;
 use regent_rpc::pb::v1::policy::CoordinatorLoss;
 use serde_json::{Value, json};
 
@@ -34,6 +35,16 @@ pub struct LastKnown {
 impl LastKnown {
     /// What the policy does with writes while no lease is renewed (protocol.md K).
     fn expected(&self) -> String {
+        let expected = self.expected_by_hold();
+        let blocks = self.policy.placement.as_ref().is_some_and(|it| it.on_rpo() == OnRpo::Block);
+        // Only a renewal can release the primary from a remote standby that it has named (H7).
+        match blocks && expected.starts_with("writes go on") {
+            true => format!("{expected}, unless a remote standby fails or lags (hard RPO)"),
+            false => expected,
+        }
+    }
+
+    fn expected_by_hold(&self) -> String {
         let Self { role, policy } = self;
         let holds = policy.on_coordinator_loss() == CoordinatorLoss::Hold
             && role.set.as_ref().is_some_and(|set| set.k > 0);

@@ -334,3 +334,11 @@ fn the_screen_counts_versions_only_while_they_differ() {
     let words = Vec::from_iter(table.split_whitespace()).join(" ");
     assert!(words.ends_with("pg2 9+a before 0.3.0 orders pg3 unknown unknown"), "{table}");
 }
+
+#[test]
+fn without_a_leader_a_hard_rpo_depends_on_each_remote_standby() {
+    let mut service = last_known(("orders", "pg1", CoordinatorLoss::Hold));
+    service.policy.placement.get_or_insert_default().set_on_rpo(v1::placement::OnRpo::Block);
+    let screen = super::leaderless::as_json(&[service]).to_string();
+    assert!(screen.contains("unless a remote standby fails or lags (hard RPO)"), "{screen}");
+}
