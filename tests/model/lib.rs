@@ -17,10 +17,12 @@
 //! [`restore`] is the promotion of a standby after a restore of the coordinators, G1 and G2, and
 //! [`later_primary`] is G4. [`maintenance`] has the pause and the grace period of a stopped agent, E5 and E6,
 //! and [`restart`] the hold that survives a restart of the agent, K10.
+//! [`held_route`] is the write route of a primary that holds, K9.
 
 pub mod certificate;
 pub mod container;
 pub mod cutover;
+pub mod held_route;
 pub mod hold;
 pub mod last_copy;
 pub mod later_primary;

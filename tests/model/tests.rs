@@ -10,6 +10,7 @@ use crate::certificate::{self, Certificate};
 use crate::container::keeper::{self, Keeper};
 use crate::container::succession::{self, Succession};
 use crate::cutover::{self, Cutover};
+use crate::held_route::{self, HeldRoute};
 use crate::hold::{self, Hold};
 use crate::last_copy::{self, LastCopy};
 use crate::later_primary::{self, LaterPrimary};
@@ -132,6 +133,15 @@ fn the_end_of_a_hold_in_lease_mode_is_proved_and_each_rule_of_witnesses_is_neede
     assert!(holds(model, &model) > 10_000);
     for (rule, property) in witnesses::Rule::ALL {
         breaks(Witnesses { off: Some(rule) }, &rule, property);
+    }
+}
+
+#[test]
+fn the_route_of_a_holding_primary_ends_in_time_and_each_rule_is_needed() {
+    let model = HeldRoute::default();
+    assert!(holds(model, &model) > 5_000);
+    for (rule, property) in held_route::Rule::ALL {
+        breaks(HeldRoute { off: Some(rule) }, &rule, property);
     }
 }
 
