@@ -78,6 +78,7 @@ impl Local {
             _ if step.ends() => (self.stopping, self.open) = (true, false),
             _ if step.rebuilds() => self.rebuilding = true,
             Step::Open | Step::Greet => (self.shut, self.was_open) = (false, true),
+            Step::WriteEpoch(epoch) => self.begun = self.begun.max(*epoch),
             Step::Block => self.names = None,
             Step::SetNames(_) => self.blocked = false,
             // It may be interrupted at any point.
@@ -190,7 +191,9 @@ impl Local {
     /// WAL carries. `closed`: what lies on disk does not start as a primary.
     pub fn stopped(&mut self, proven: bool, clean: Option<Position>, closed: bool) {
         let placed = clean.filter(|_| self.engine != Engine::Postgres);
-        let epoch = placed.map_or(self.written, |end| end.epoch);
+        // A successor must report the same epoch as this end (D3). If the transaction that was begun never
+        // reached the WAL, no standby has its epoch, so naming it can only withhold that proof.
+        let epoch = placed.map_or(self.written.max(self.begun), |end| end.epoch);
         self.ended(proven, false);
         if closed {
             self.closed_on_disk();
@@ -254,7 +257,7 @@ impl Local {
         self.generation = generation;
         self.diverged = Some(false);
         self.data = Data::Present(OnDisk::Standby(None));
-        self.written = Epoch::NONE;
+        (self.written, self.begun) = (Epoch::NONE, Epoch::NONE);
     }
 
     /// The names of a set are on disk and loaded, which reads as `text`. On a primary a transaction that

@@ -150,6 +150,9 @@ pub struct Local {
     pub blocked: bool,
     /// Highest epoch this run has written.
     pub written: Epoch,
+    /// Highest epoch whose first transaction was begun. While that commit waits for a standby, no query on
+    /// this server sees it, although it is in the WAL and other standbys replay it.
+    pub(super) begun: Epoch,
     /// Since when a standby that has an upstream does not stream.
     pub streamless: Option<Reading>,
     /// What the upstream has answered meanwhile.
@@ -227,6 +230,7 @@ impl Local {
             was_open: false,
             blocked: false,
             written: Epoch::NONE,
+            begun: Epoch::NONE,
             streamless: None,
             asked: Asked::default(),
             diverged: None,

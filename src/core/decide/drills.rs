@@ -327,6 +327,13 @@ impl Look<'_> {
         }
     }
 
+    /// Whether the newest role change has been in its present phase for longer than a passing obstacle.
+    fn is_operation_old(&self, health: &Health<'_>) -> bool {
+        let newest = self.view.state.operations_of(&health.spec.name).next_back();
+        let entered = newest.and_then(|(_, row)| row.history.last());
+        entered.is_none_or(|(.., at)| self.age_ms(*at) >= OBSTACLES_PASS.as_ms())
+    }
+
     fn go_home(&self, health: &Health<'_>) -> Option<Turn> {
         let ((home, _), last) = (self.row.home.as_ref()?, self.row.taken.last()?);
         let (waited_ms, since_last_ms) =
@@ -335,7 +342,10 @@ impl Look<'_> {
         let may_strike = matches!(last.step, Step::Strike { .. })
             && since_last_ms < last.step.least_ms() + CONFIRMED_WITHIN_MS
             && health.seen(&last.instance).is_none_or(|seen| seen.struck != last.begun.revision);
-        let next = health.is_at_rest().and_then(|()| {
+        // Each new primary is closed for a moment. One that stays closed must not keep the service away.
+        let is_stuck_away = health.primary != home && self.is_operation_old(health);
+        let is_ready = if is_stuck_away { health.can_resign() } else { health.is_at_rest() };
+        let next = is_ready.and_then(|()| {
             if health.primary == home {
                 return Ok(match health.is_whole() {
                     Ok(()) => Some(Turn::Arrive(None)),

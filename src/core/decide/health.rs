@@ -147,6 +147,27 @@ impl<'v> Health<'v> {
         }
     }
 
+    /// Whether the primary runs, but cannot open for clients because too few synchronous standbys stream from
+    /// it. That is so after a promotion or a restart, until the first commit returns (D8, E4).
+    pub fn cannot_open(&self) -> bool {
+        let (Some(seen), Some(set)) = (self.seen(self.primary), &self.role.set) else {
+            return false;
+        };
+        let stream_count = set.members.iter().filter(|name| seen.feeds(name)).count();
+        seen.run == Run::Primary
+            && seen.serving != self.role.epoch
+            && !seen.may_have_clients
+            && stream_count < set.k as usize
+    }
+
+    /// Whether the primary could resign in a switchover now. It need not have opened for that.
+    pub fn can_resign(&self) -> Result<(), Reason> {
+        match self.open_role_change().is_none() && self.cannot_open() {
+            true => Ok(()),
+            false => self.is_at_rest(),
+        }
+    }
+
     /// Whether all instances do their parts, and the sync set holds each standby that it should.
     pub fn is_whole(&self) -> Result<(), Reason> {
         self.is_at_rest()?;
@@ -196,7 +217,7 @@ impl<'v> Health<'v> {
 
     /// Whether a switchover to `to` can begin now, a freeze aside.
     pub fn can_switch(&self, to: &InstanceName) -> Result<(), Reason> {
-        self.is_at_rest()?;
+        self.can_resign()?;
         self.works(to)?;
         electable(self.spec, self.role, to)?;
         if self.role.paused.is_some() {

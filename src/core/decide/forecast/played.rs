@@ -84,6 +84,13 @@ impl<'p> Played<'p> {
             .last()
             .map(|mark| mark.at)
             .or_else(|| self.health.seen(self.health.primary)?.position);
+        // A primary whose first commit still waits does not see its own epoch, but resigns with it.
+        let Health { spec, role, .. } = self.health;
+        let mut positions =
+            spec.instances.iter().filter_map(|it| self.health.seen(&it.name)?.position);
+        let is_written = role.promoted.is_none() && positions.any(|at| at.epoch == role.epoch);
+        let head =
+            head.map(|at| if is_written { Position { epoch: role.epoch, ..at } } else { at });
         let follows =
             seen.run == Run::Primary || seen.receiver.as_ref().is_some_and(|it| it.streams);
         if follows && seen.position.is_some_and(|at| self.health.behind_ms(at) < CURRENT_WITHIN_MS)

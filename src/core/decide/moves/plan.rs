@@ -41,6 +41,8 @@ pub struct Last<'a> {
     pub under_way: Option<(&'a str, u64)>,
     /// Its fence is open.
     pub is_fenced: bool,
+    /// It has granted the role, and the first commit of the new primary has not returned.
+    pub is_unopened: bool,
     /// Its reason.
     pub reason: &'a str,
     /// The primary before it.
@@ -100,6 +102,7 @@ impl<'a> Known<'a> {
                 last: last.map(|(id, row)| Last {
                     under_way: (!row.phase.is_over()).then_some((row.kind.name(), id.0)),
                     is_fenced: role.fence.is_some(),
+                    is_unopened: row.to.is_some() && role.promoted.is_none(),
                     reason: row.reason.as_text().unwrap_or_default(),
                     from: text(&row.from),
                     to: text(&row.to),
@@ -135,7 +138,9 @@ impl<'a> Known<'a> {
         let (kind, id) = self.last.as_ref().filter(|last| !forced || last.is_fenced)?.under_way?;
         let is_granted = self.last.as_ref().is_some_and(|last| !last.to.is_empty());
         let waits_for_absent = is_granted && self.live.len() < self.spec.instances.len();
-        (!waits_for_absent).then(|| reason!(work_under_way, kind, id))
+        // A new primary that lacks standbys never opens, and only a switchover ends that wait.
+        let is_unopened = self.last.as_ref().is_some_and(|last| last.is_unopened);
+        (!waits_for_absent && !is_unopened).then(|| reason!(work_under_way, kind, id))
     }
 
     /// Where an evacuation takes it; `None`: its primary is outside.

@@ -10,7 +10,7 @@ use crate::reason;
 use crate::reason::Reason;
 use crate::role::condition::ConditionKind;
 use crate::role::{CompleteProof, Loss, OutProof, Proof};
-use crate::spec::{Engine, InstanceSpec, Mode};
+use crate::spec::{Engine, InstanceSpec, Mode, TooFewSync};
 use crate::state::role::judge::Case;
 use crate::state::role::row::{Approval, Fence};
 use crate::time::Micros;
@@ -310,7 +310,7 @@ impl Look<'_> {
             return None;
         }
         let fresh_receipt = fence.receipts.get(holder)?;
-        if fresh_receipt.proof < Proof::Stopped {
+        if fresh_receipt.proof < Proof::Stopped || self.yields_to_request(fence, holder) {
             return None;
         }
         let case = self.case(None)?;
@@ -322,6 +322,29 @@ impl Look<'_> {
         }
         let text = format!("{holder} has stopped, and has every commit; making it primary again");
         Some(self.grant(fence, holder, loss, None, text))
+    }
+
+    /// Whether the old primary stays down for the approval request of an operator's failover. It does if it
+    /// could not open again for lack of standbys, while the requested candidate could. That candidate must
+    /// have all WAL of the old primary, so the way back would save no commit (H4).
+    fn yields_to_request(&self, fence: &Fence, holder: &InstanceName) -> bool {
+        let policy = &self.spec.policy;
+        let Some(asked) = self.approval(fence).filter(|asked| !asked.is_denied()) else {
+            return false;
+        };
+        let end = |name: &InstanceName| fence.receipts.get(name)?.position;
+        let has_standbys = |primary: &InstanceName| {
+            let peers = self.spec.peers(primary).map(|one| &one.name);
+            let ready = peers.filter(|name| end(name).is_some() && self.is_reachable(name));
+            self.spec.are_enough(policy, primary, &ready.cloned().collect())
+        };
+        !fence.kind.is_planned()
+            && !self.is_automatic(fence)
+            && (policy.mode, policy.on_too_few_sync) == (Mode::Quorum, TooFewSync::Block)
+            && !has_standbys(holder)
+            && has_standbys(&asked.candidate)
+            && self.is_reachable(&asked.candidate)
+            && end(&asked.candidate).zip(end(holder)).is_some_and(|(own, old)| own.covers(&old))
     }
 
     pub(super) fn case(&self, approval: Option<Revision>) -> Option<Case<'_>> {

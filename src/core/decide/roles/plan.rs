@@ -2,6 +2,7 @@
 
 use super::{Action, Look};
 use crate::command::{Command, RoleCommand};
+use crate::decide::health::Health;
 use crate::id::{InstanceName, Revision};
 use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
@@ -15,6 +16,8 @@ use crate::time::Micros;
 /// A checkpoint may write out all memory to a slow disk, and a standby may have to receive a lot. The primary
 /// serves meanwhile; what takes longer than this is looked at by people first.
 const PREPARE_WITHIN: Micros = Micros::from_ms(300_000);
+/// A closed primary has this long to open and begin its checkpoint, before the switchover does without it.
+const OPENS_WITHIN: Micros = Micros::from_ms(1_000);
 /// What closed routes may last beyond the wait for routers, before they are opened again.
 const DRAIN_MORE_MS: u64 = 2_000;
 
@@ -75,12 +78,21 @@ impl Look<'_> {
             && fact.is_some_and(|it| it.observation.guard.kernel_deadline != Some(true))
     }
 
+    /// An agent runs the checkpoint only while its primary serves, so a primary that cannot open would wait
+    /// forever. It has had no clients since its start, and little to write at its shutdown (D10).
+    fn skips_checkpoint(&self) -> bool {
+        let waited = self.memory.plan.map(|(_, since)| self.view.now.since(since));
+        waited >= Some(OPENS_WITHIN)
+            && Health::of(self.view, self.name).is_ok_and(|health| health.cannot_open())
+    }
+
     /// Its fence, once the primary has written out what a stop would have to.
     pub(super) fn plan(&mut self) -> Option<Action> {
         let (id, row) = self.announced()?;
         let holder = self.role.holder.as_ref()?;
         let fact = self.view.facts.of(self.name, holder)?;
-        if row.phase == Phase::Prepare && fact.observation.prepared != Some(id) {
+        let has_checkpointed = fact.observation.prepared == Some(id);
+        if row.phase == Phase::Prepare && !has_checkpointed && !self.skips_checkpoint() {
             let text = "a switchover is announced; waiting for the primary's checkpoint";
             return Some(Action::Wait(text.to_owned()));
         }
@@ -115,9 +127,13 @@ impl Look<'_> {
         let awaits = self.spec.policy.await_routers.percent > 0
             && self.role.routes_open
             && !leaves_out(Mutant::RoutesFirst);
+        let ready = match has_checkpointed || row.phase != Phase::Prepare {
+            true => "the primary has checkpointed",
+            false => "the primary is not open for clients, and needs no checkpoint",
+        };
         if row.phase == Phase::Prepare && awaits {
             let (service, operation) = (self.name.clone(), id);
-            let text = "the primary has checkpointed; draining its routes".to_owned();
+            let text = format!("{ready}; draining its routes");
             return Some(Action::Do(
                 Command::Role(service, RoleCommand::CloseRoutes { operation }),
                 text,
@@ -136,7 +152,6 @@ impl Look<'_> {
                 reason: row.reason.clone(),
             },
         );
-        let text = "the primary has checkpointed; shutting it down".to_owned();
-        Some(Action::Do(command, text))
+        Some(Action::Do(command, format!("{ready}; shutting it down")))
     }
 }

@@ -44,6 +44,7 @@ mod routers;
 mod slow;
 mod streams;
 mod summaries;
+mod unopened;
 mod verdicts;
 mod verifications;
 mod watching;

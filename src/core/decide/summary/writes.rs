@@ -1,8 +1,11 @@
 //! Whether a service takes writes. Only a test commit that has just returned says yes.
 
+use std::cmp::Reverse;
+
 use super::code::{Code, Severity};
 use super::evidence::Evidence;
 use super::value::{Problem, Writes};
+use crate::decide::health::Health;
 use crate::decide::roles::View;
 use crate::decide::roles::verdict::{self, Verdict};
 use crate::id::InstanceName;
@@ -210,7 +213,7 @@ impl Evidence<'_> {
                     need,
                     members = Vec::from_iter(&set.members)
                 );
-                return down(what, reason!(next_start_standby));
+                return down(what, self.way_to_standbys());
             }
         }
         let next = self.explain_unless_replaced();
@@ -228,6 +231,22 @@ impl Evidence<'_> {
                 Some(lock) => unknown(super::problems::condition(primary, lock), Reason::NONE),
                 None => unknown(reason!(health_no_commit, primary), next),
             },
+        }
+    }
+
+    /// The next step for a primary that lacks standbys. Another region may have enough of them.
+    fn way_to_standbys(&self) -> Reason {
+        let service = &self.spec.name;
+        let target = Health::of(self.view, service).ok().and_then(|health| {
+            let others = self.spec.instances.iter().filter(|one| one.name != *health.primary);
+            let ready = others.filter(|one| health.can_switch(&one.name).is_ok());
+            ready.min_by_key(|one| {
+                (self.spec.policy.placement.rank(&one.locality.region), Reverse(one.priority))
+            })
+        });
+        match target {
+            Some(one) => reason!(next_start_standby_or_switch, service, to = one.name),
+            None => reason!(next_start_standby),
         }
     }
 

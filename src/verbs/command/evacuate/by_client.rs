@@ -42,6 +42,8 @@ fn known(all: &[Answers]) -> Vec<Known<'_>> {
             last: last.as_ref().map(|row| Last {
                 under_way: (!row.over).then_some((&*row.kind, row.id)),
                 is_fenced: role.fence.is_some(),
+                // Coordinators that keep no moves cannot switch over from such a primary.
+                is_unopened: false,
                 reason: &row.reason,
                 from: &row.from,
                 to: &row.to,

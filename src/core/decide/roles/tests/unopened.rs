@@ -1,0 +1,148 @@
+//! A new primary that never opens, because the only other instance of its region is gone.
+
+use super::bench::*;
+use super::drills::{Site, plan};
+use super::plans::announce;
+use super::regions::over_regions;
+use super::summaries::Watched;
+use crate::agent::local::Local;
+use crate::authz::{Principal, Role};
+use crate::command::{Command, MoveCommand};
+use crate::decide::forecast::{Event, Fate, Forecaster};
+use crate::decide::roles::View;
+use crate::drill::Step;
+use crate::lease::skew::SkewVerdict;
+use crate::role::{CompleteProof, OutProof, Position};
+use crate::spec::{ServiceSpec, SyncScope};
+use crate::state::drills::Stage;
+use crate::state::moves::{Area, MoveKind, Wish};
+use crate::state::role::question::Say;
+use crate::time::WallMs;
+
+/// `a` and `b` are in `eu`. `c` is alone in `us`, where its commits would wait for no standby.
+fn two_regions() -> ServiceSpec {
+    over_regions(SyncScope::Region)
+}
+
+/// `a` is gone, and its successor `b` waits for it.
+fn unopened() -> Bench {
+    let mut bench = Bench::established(two_regions());
+    bench.cut(&["a"], true, 30_000);
+    assert_eq!((bench.holder(), bench.open(), bench.role().promoted), ("b", vec![], None));
+    bench
+}
+
+/// An operator's failover to `c` kills `b`, whose agent then finds the end of its WAL.
+fn fail_over(bench: &mut Bench) {
+    bench.fail_over_abroad();
+    bench.run(500);
+    bench.agents.get_mut("b").unwrap().world.shut_down = true;
+}
+
+#[test]
+fn a_primary_that_never_opened_resigns_without_a_checkpoint() {
+    let mut bench = unopened();
+    announce(&mut bench, Some("c"));
+    bench.run(3_000);
+    assert_eq!(bench.open(), ["c"], "{:#?}", bench.lines);
+    let row = bench.operation();
+    assert_eq!(
+        (row.out, row.complete),
+        (Some(OutProof::Resigned), Some(CompleteProof::HoldsResign))
+    );
+}
+
+#[test]
+fn an_open_primary_without_standbys_still_runs_its_checkpoint() {
+    let mut bench = Bench::established(two_regions());
+    bench.cut(&["b"], true, 10_000);
+    announce(&mut bench, Some("c"));
+    bench.run(10_000);
+    assert!(bench.role().fence.is_none() && bench.open() == ["a"], "{:#?}", bench.lines);
+}
+
+#[test]
+fn an_evacuation_moves_it_also_while_the_agent_of_its_missing_standby_reports() {
+    let mut bench = unopened();
+    bench.agents.get_mut("a").unwrap().starves = true;
+    bench.cut(&["a"], false, 3_000);
+    let area = Area { region: "eu".into(), zone: String::new() };
+    let (kind, to_region) = (MoveKind::Planned, String::new());
+    let wish = Box::new(Wish { kind, area, to_region, parallel: 1, reason: "so".into() });
+    bench.apply_as(
+        &Principal::new(Role::Operator, "ann"),
+        Command::Move(MoveCommand::Begin { wish }),
+    );
+    bench.run(4_000);
+    assert_eq!(bench.open(), ["c"], "{:#?}", bench.lines);
+}
+
+#[test]
+fn a_drill_returns_home_from_it() {
+    let mut site = Site::new(two_regions());
+    announce(&mut site.bench, Some("c"));
+    site.run(10_000);
+    let to = crate::drill::Destination::Instance(name("a"));
+    let away = Step::Switchover { to, unprotected: false };
+    site.ask(plan(&[away, Step::Stay { seconds: 300 }]), false);
+    site.run(20_000);
+    assert_eq!((site.bench.open(), site.newest().stage), (vec!["a"], Stage::Steps));
+    site.bench.cut(&["a"], true, 0);
+    site.run(15_000);
+    assert_eq!(site.bench.open(), ["c"], "{:#?}", site.bench.lines);
+}
+
+#[test]
+fn the_request_of_an_operators_failover_stays_open_until_it_is_answered() {
+    for (say, holder) in [(Say::Yes, "c"), (Say::No, "b")] {
+        let mut bench = unopened();
+        bench.allow_loss();
+        fail_over(&mut bench);
+        bench.run(60_000);
+        assert!(bench.role().fence.is_some(), "{:#?}", bench.lines);
+        assert_eq!(bench.vote("bob", say), "");
+        bench.run(2_000);
+        assert_eq!((bench.holder(), &bench.role().fence), (holder, &None), "{:#?}", bench.lines);
+    }
+}
+
+#[test]
+fn the_role_still_returns_to_it_if_the_requested_candidate_lacks_its_wal() {
+    let mut bench = unopened();
+    bench.agents.get_mut("c").unwrap().starves = true;
+    bench.agents.get_mut("b").unwrap().wal.end.0 += 10;
+    fail_over(&mut bench);
+    bench.run(8_000);
+    assert_eq!((bench.holder(), &bench.role().fence), ("b", &None), "{:#?}", bench.lines);
+}
+
+#[test]
+fn status_suggests_the_switchover() {
+    let next = Watched::once(unopened()).problems[0].next.to_string();
+    assert!(next.contains("regent switchover s --to c"), "{next}");
+}
+
+#[test]
+fn its_resignation_names_the_epoch_whose_first_commit_never_returned() {
+    let (epoch, mut local) = (unopened().role().epoch, Local::new(name("b")));
+    local.begins(&crate::agent::Step::WriteEpoch(epoch));
+    local.stopped(true, Some(Position::default()), true);
+    assert_eq!(local.position().map(|end| end.epoch), Some(epoch));
+}
+
+#[test]
+fn the_forecast_of_its_switchover_needs_no_approval() {
+    let mut bench = unopened();
+    // PostgreSQL hides a transaction whose commit waits for a standby, so `b` reports the epoch before.
+    let before = bench.agents["a"].wal.epoch;
+    bench.agents.get_mut("b").unwrap().wal.epoch = before;
+    bench.run(400);
+    let epoch = bench.role().epoch;
+    bench.says("c", |seen| seen.position.as_mut().unwrap().epoch = epoch);
+    let Bench { state, facts, now, .. } = &bench;
+    let (skew, wall) = (SkewVerdict::Agrees, WallMs(*now));
+    let view = View { state, facts, term: None, skew, now: at(*now), wall };
+    let events = [Event::Switchover(name("c"))];
+    let forecast = Forecaster::new(&view, &events, &[], None).of(&service());
+    assert_eq!(forecast.fate, Fate::Changes, "{forecast:#?}");
+}
