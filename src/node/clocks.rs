@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use regent_core::effect::ClockEffect;
-use regent_core::id::{Revision, SessionId};
+use regent_core::id::{Epoch, Revision, ServiceName, SessionId};
 use regent_core::lease::{NodeClock, Rules};
 use regent_core::state::State;
 use regent_core::state::role::row::ServiceRole;
@@ -111,6 +111,10 @@ impl NodeClocks {
 impl crate::watch::Believes for NodeBelief {
     fn believed_live(&self, session: SessionId) -> bool {
         self.clocks.believed_live(session)
+    }
+
+    fn believes_hold(&self, service: &ServiceName, epoch: Epoch) -> bool {
+        self.clocks.with(|clock, now| clock.believes_hold(service, epoch, now))
     }
 
     fn age_ms(&self) -> u64 {

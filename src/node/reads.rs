@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use regent_core::id::Revision;
+use regent_core::lease::node_clock::ConfirmedHold;
 use regent_core::mutant::{Mutant, leaves_out};
 use regent_core::state::State;
 use regent_core::time::Reading;
@@ -23,12 +24,14 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tonic::Status;
 
+use crate::agents::ObservationStore;
 use crate::clocks::NodeClocks;
 use crate::duties::Duties;
 use crate::error_status;
 use crate::http::Metrics;
 use crate::leadership::Leadership;
 use crate::peers::Peers;
+use crate::routes::holds;
 
 /// Reads waiting for the next round; more are refused, as they would only wait longer.
 const MAX_WAITING: usize = 16_384;
@@ -36,6 +39,9 @@ const MAX_WAITING: usize = 16_384;
 const ROUND_TIMEOUT: Duration = Duration::from_millis(1_000);
 
 type Waiter = oneshot::Sender<Result<Revision, Status>>;
+
+/// The leader's read index, and the holds that it confirms (K9).
+type Answer = (Revision, Vec<ConfirmedHold>);
 
 /// The last round that was answered.
 #[derive(Clone, Copy, Debug)]
@@ -63,6 +69,7 @@ struct Rounds {
     peers: Arc<Peers>,
     clock: Arc<dyn Clock>,
     clocks: Arc<NodeClocks>,
+    observations: Arc<ObservationStore>,
     last: Arc<Mutex<Option<Round>>>,
     metrics: Arc<Metrics>,
 }
@@ -74,7 +81,7 @@ impl Reads {
         leadership: Leadership,
         peers: Arc<Peers>,
         clock: Arc<dyn Clock>,
-        clocks: Arc<NodeClocks>,
+        (clocks, observations): (Arc<NodeClocks>, Arc<ObservationStore>),
         metrics: Arc<Metrics>,
         duties: &Duties,
     ) -> Self {
@@ -86,6 +93,7 @@ impl Reads {
             peers,
             clock: clock.clone(),
             clocks,
+            observations,
             last: last.clone(),
             metrics: metrics.clone(),
         };
@@ -171,15 +179,21 @@ impl Reads {
 
 impl Rounds {
     async fn run(self, mut queue: mpsc::Receiver<Waiter>) {
-        let mut waiters = Vec::new();
+        let (mut waiters, mut holds_due) = (Vec::new(), Instant::now());
         while queue.recv_many(&mut waiters, MAX_WAITING).await > 0 {
             let sent = self.clock.now();
-            let outcome = self.round().await;
-            if let Ok(answer) = outcome {
+            let begun = Instant::now();
+            let wants_holds = begun >= holds_due;
+            let outcome = self.round(wants_holds).await.map(|(answer, confirmed)| {
+                if wants_holds {
+                    holds_due = begun + holds::ASK_EVERY;
+                    self.clocks.with(|clock, _| clock.holds_confirmed(sent, confirmed));
+                }
                 self.metrics.read_index_rounds.inc();
                 *self.last.lock() = Some(Round { sent, answer });
                 self.clocks.read_index_answered(sent, answer);
-            }
+                answer
+            });
             for waiter in waiters.drain(..) {
                 // A reader that gave up has dropped its end.
                 let _ = waiter.send(outcome.clone());
@@ -187,27 +201,39 @@ impl Rounds {
         }
     }
 
-    async fn round(&self) -> Result<Revision, Status> {
+    async fn round_here(&self, wants_holds: bool) -> Result<Answer, Status> {
+        let index = self.consensus.read_index(ROUND_TIMEOUT).await;
+        let index = index.map_err(error_status::consensus)?;
+        let confirmed = match wants_holds {
+            true => holds::confirm(&self.consensus, &self.observations, &*self.clock, index).await,
+            false => Vec::new(),
+        };
+        Ok((index, confirmed))
+    }
+
+    async fn round(&self, wants_holds: bool) -> Result<Answer, Status> {
         if self.leadership.is_here() {
             if leaves_out(Mutant::ReadIndex) {
-                return Ok(self.consensus.state().read().revision());
+                return Ok((self.consensus.state().read().revision(), Vec::new()));
             }
-            let here = self.consensus.read_index(ROUND_TIMEOUT).await;
-            return here.map_err(error_status::consensus);
+            return self.round_here(wants_holds).await;
         }
         let until = Instant::now() + ROUND_TIMEOUT;
         let leader = self.leadership.other_than(None, until).await?;
         if leader.node == self.leadership.node() {
-            let here = self.consensus.read_index(ROUND_TIMEOUT).await;
-            return here.map_err(error_status::consensus);
+            return self.round_here(wants_holds).await;
         }
         let mut client = self
             .peers
             .peer(leader.node, &leader.address)
             .map_err(|bad| Status::internal(bad.to_string()))?;
-        let request = self.peers.request(ReadIndexRequest {}, ROUND_TIMEOUT);
+        let request = self.peers.request(ReadIndexRequest { wants_holds }, ROUND_TIMEOUT);
         tokio::select! {
-            answer = client.read_index(request) => Ok(Revision(answer?.into_inner().index)),
+            answer = client.read_index(request) => {
+                let answer = answer?.into_inner();
+                let confirmed = answer.holds.into_iter().filter_map(holds::hold_in).collect();
+                Ok((Revision(answer.index), confirmed))
+            }
             () = self.leadership.moved_from(leader.node) => {
                 Err(status::not_leader(self.leadership.now(), error_status::RETRY_AFTER))
             }

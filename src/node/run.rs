@@ -450,7 +450,7 @@ async fn assemble(
         leadership.clone(),
         peers.clone(),
         clock.clone(),
-        clocks.clone(),
+        (clocks.clone(), observations.clone()),
         metrics.clone(),
         &duties,
     );

@@ -45,6 +45,8 @@ struct Known {
     commits_wait: BTreeMap<InstanceName, bool>,
     /// The last known position of each server whose newest report has none.
     former_positions: BTreeMap<InstanceName, Position>,
+    /// The highest position that each instance has reported, and when it last rose.
+    advances: BTreeMap<InstanceName, (Position, Option<Reading>)>,
     /// The count of [`Facts::news`] at its last news.
     news: u64,
 }
@@ -60,6 +62,19 @@ impl Known {
             Run::Primary => self.commits_wait.retain(|name, waits| name != instance || !*waits),
             Run::Standby | Run::Rebuilding => _ = self.commits_wait.remove(instance),
             Run::Down | Run::Starting | Run::Stopping => {}
+        }
+    }
+
+    /// Must be called before `seen` replaces the previous report.
+    fn note_advance(&mut self, instance: &InstanceName, seen: &Observation, heard: Reading) {
+        let Some(position) = seen.position else { return };
+        // The primary may have reported this position already (`advance_standbys`).
+        let previous = self.instances.get(instance).and_then(|it| it.observation.position);
+        let is_known = previous.is_some_and(|it| it.covers(&position));
+        match self.advances.get_mut(instance) {
+            Some((highest, _)) if is_known || highest.covers(&position) => {}
+            Some(advance) => *advance = (position, Some(heard)),
+            None => _ = self.advances.insert(instance.clone(), (position, None)),
         }
     }
 
@@ -116,6 +131,12 @@ impl Facts {
         self.rows.get(service)?.replays.get(instance)?.time_ms(bytes)
     }
 
+    /// When this leader first heard of the newest WAL position of an instance. `None`: it has not seen that
+    /// position advance.
+    pub fn advanced_at(&self, service: &ServiceName, instance: &InstanceName) -> Option<Reading> {
+        self.rows.get(service)?.advances.get(instance)?.1
+    }
+
     /// Whether all commits of a primary waited for its sync set, by the last report in which it ran.
     /// `None`: this leader has no such report, or the agent could not query the server.
     pub fn commits_wait(&self, service: &ServiceName, primary: &InstanceName) -> Option<bool> {
@@ -151,6 +172,7 @@ impl Facts {
         known.advance_standbys(instance, &observation);
         if known.instances.get(instance).is_none_or(|fact| fact.heard.since(heard) == Micros(0)) {
             known.note_commits(instance, &observation);
+            known.note_advance(instance, &observation, heard);
         }
         match Pace::after(known.replays.get(instance), &observation, heard) {
             Some(pace) => drop(known.replays.insert(instance.clone(), pace)),

@@ -8,7 +8,7 @@ use crate::id::{InstanceName, Revision, ServiceName};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::condition::ConditionKind;
-use crate::role::observe::{Observation, Run};
+use crate::role::observe::{Observation, Probe, Run};
 use crate::role::{Lsn, Position, Watermark};
 use crate::spec::{Mode, ServiceSpec};
 use crate::state::role::judge::electable;
@@ -166,6 +166,21 @@ impl<'v> Health<'v> {
             true => Ok(()),
             false => self.is_at_rest(),
         }
+    }
+
+    /// Whether the primary serves, and has no fault of its own. Its commits may wait for standbys.
+    pub fn is_primary_sound(&self) -> bool {
+        let is_excused = |kind| {
+            HARMLESS.contains(&kind)
+                || matches!(kind, ConditionKind::CommitsWait | ConditionKind::RpoBlocks)
+        };
+        self.role.lease.is_some()
+            && self.seen(self.primary).is_some_and(|seen| {
+                seen.run == Run::Primary
+                    && seen.serving == self.role.epoch
+                    && !matches!(seen.probe, Probe::Failed { .. })
+                    && seen.conditions.iter().all(|it| is_excused(it.kind))
+            })
     }
 
     /// Whether all instances do their parts, and the sync set holds each standby that it should.

@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use super::holder::RARE_INTERVAL;
 use super::{Rules, since_shorter};
 use crate::effect::ClockEffect;
-use crate::id::{Revision, SessionId};
+use crate::id::{Epoch, Revision, ServiceName, SessionId};
 use crate::mutant::{Mutant, leaves_out};
 use crate::time::{Micros, Reading};
 
@@ -62,6 +62,17 @@ struct Round {
     answer: Revision,
 }
 
+/// The leader's word that a primary holds without a lease, and is not fenced (K9).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConfirmedHold {
+    /// The service.
+    pub service: ServiceName,
+    /// The epoch of its primary.
+    pub epoch: Epoch,
+    /// The ttl, less the age of the standbys' last confirmation.
+    pub left_ms: u64,
+}
+
 /// The lease clocks of one node.
 #[derive(Clone, Debug)]
 pub struct NodeClock {
@@ -79,6 +90,8 @@ pub struct NodeClock {
     looks: BinaryHeap<Reverse<(u64, SessionId)>>,
     /// Since when leases of the life before are waited for (see [`NodeClock::outlasts`]).
     waits_since: Option<Reading>,
+    /// The epoch of each confirmed hold, and the end of its write route.
+    holds: BTreeMap<ServiceName, (Epoch, Reading)>,
 }
 
 impl NodeClock {
@@ -92,6 +105,7 @@ impl NodeClock {
             rounds: VecDeque::new(),
             looks: BinaryHeap::new(),
             waits_since: None,
+            holds: BTreeMap::new(),
         }
     }
 
@@ -108,6 +122,7 @@ impl NodeClock {
         self.ttls.clear();
         self.looks.clear();
         self.waits_since = None;
+        self.holds.clear();
         for (session, ttl_ms) in sessions {
             self.open(session, Clock { ttl_ms, applied: now, believed_from: None, kept: None });
         }
@@ -210,6 +225,24 @@ impl NodeClock {
             self.rounds.pop_front();
         }
         self.rounds.push_back(Round { sent, answer });
+    }
+
+    /// The leader has answered the read index round that began at `sent` with these holds (K9). An earlier
+    /// confirmation stays until it ends, because a new leader has no reports at first.
+    pub fn holds_confirmed(&mut self, sent: Reading, holds: Vec<ConfirmedHold>) {
+        self.holds.retain(|_, (_, until)| sent.is_before(*until));
+        for ConfirmedHold { service, epoch, left_ms } in holds {
+            let until = sent.plus(self.rules.short(left_ms));
+            let known = self.holds.entry(service).or_insert((epoch, until));
+            if known.0 != epoch || known.1.is_before(until) {
+                *known = (epoch, until);
+            }
+        }
+    }
+
+    /// Whether this node may name the primary of `epoch` at `now` without believing in its lease (K9).
+    pub fn believes_hold(&self, service: &ServiceName, epoch: Epoch, now: Reading) -> bool {
+        self.holds.get(service).is_some_and(|(of, until)| *of == epoch && now.is_before(*until))
     }
 
     /// q of C3 for an entry at `index`.

@@ -3,7 +3,7 @@
 //!
 //! The log decides where writes go. No instance takes writes from the entry that opens a fence
 //! until the entry that records a verified promotion. This node also names no primary whose lease
-//! it does not believe live (protocol.md C3, S8).
+//! it does not believe live (protocol.md C3, S8), unless the leader has confirmed its hold (K9).
 //!
 //! Where reads go is fail-static: what is not known any more stays as it was.
 
@@ -62,7 +62,7 @@ pub struct Routes {
 /// Where writes go: one instance or none.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Write {
-    /// To the holder of a lease that is believed live, after its promotion was verified.
+    /// To the holder, after its promotion was verified, while its lease or its hold is believed.
     To(Endpoint),
     /// To no instance.
     Nobody(Closed),
@@ -83,7 +83,7 @@ pub enum Closed {
     Draining,
     /// An instance was granted the role and has not promoted yet.
     Promoting,
-    /// The primary's lease is over, and no role change has begun.
+    /// The primary's lease is over, no hold is confirmed, and no role change has begun.
     Lapsed,
     /// The primary is declared no more.
     Undeclared,
@@ -101,6 +101,8 @@ pub enum Closed {
 pub enum Belief {
     /// It may.
     Live,
+    /// It may, even without a lease: the leader has confirmed that the primary holds (K9).
+    Held,
     /// It has only begun to look: a node that was just started knows nothing for as long as a
     /// renewal takes. It names no holder, and takes nothing back that another node said.
     NotYet,
@@ -154,14 +156,14 @@ impl Write {
 impl Routes {
     /// The routes of `service`, whose rows changed last at revision `at`. `newest`: the newest
     /// operation; `heard`: what the leader said last of its instances; `believes`: whether this node
-    /// may name the holder of a session (C3).
+    /// may name the holder (C3, K9), given the session of its lease if it still has one.
     pub fn of(
         at: (Incarnation, Revision),
         service: &Service,
         role: Option<&ServiceRole>,
         newest: Option<&Operation>,
         heard: Heard<'_>,
-        believes: impl FnOnce(SessionId) -> Belief,
+        believes: impl FnOnce(Option<SessionId>) -> Belief,
     ) -> Self {
         let fit = heard.rows;
         let all: Vec<Endpoint> = service
@@ -221,7 +223,7 @@ fn write(
     role: Option<&ServiceRole>,
     newest: Option<&Operation>,
     all: &[Endpoint],
-    believes: impl FnOnce(SessionId) -> Belief,
+    believes: impl FnOnce(Option<SessionId>) -> Belief,
 ) -> Write {
     let held = role.and_then(|role| Some((role, role.holder.as_ref()?)));
     let Some((role, holder)) = held else { return Write::Nobody(Closed::NoPrimary) };
@@ -237,15 +239,18 @@ fn write(
     if !role.routes_open {
         return Write::Nobody(Closed::Promoting);
     }
-    let Some(lease) = &role.lease else { return Write::Nobody(Closed::Lapsed) };
+    let belief = believes(role.lease.as_ref().map(|lease| lease.session));
+    if role.lease.is_none() && belief != Belief::Held {
+        return Write::Nobody(Closed::Lapsed);
+    }
     let Some(primary) = all.iter().find(|one| one.instance == *holder) else {
         return Write::Nobody(Closed::Undeclared);
     };
     let policy = &service.spec.policy;
     let holds = policy.on_coordinator_loss == CoordinatorLoss::Hold;
-    match believes(lease.session) {
+    match belief {
         _ if leaves_out(Mutant::RoutesBelieve) => {}
-        Belief::Live => {}
+        Belief::Live | Belief::Held => {}
         Belief::NotYet => return Write::Nobody(Closed::Unproven { holds: true }),
         Belief::Over => return Write::Nobody(Closed::Unproven { holds }),
     }

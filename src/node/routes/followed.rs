@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use regent_core::effect::Change;
-use regent_core::id::{Incarnation, InstanceName, PartitionName, Revision, ServiceName, SessionId};
+use regent_core::id::{
+    Epoch, Incarnation, InstanceName, PartitionName, Revision, ServiceName, SessionId,
+};
 use regent_core::route::table::{Belief, Fitnesses, Heard, Routes, Write};
 use regent_core::state::State;
 use regent_core::state::pair::row::Pair;
@@ -33,6 +35,14 @@ struct Rows {
     newest: Option<(Revision, Arc<Operation>)>,
 }
 
+/// The primary that a table would name.
+struct Writer {
+    service: ServiceName,
+    epoch: Epoch,
+    /// The session of its lease; `None`: the lease has expired.
+    session: Option<SessionId>,
+}
+
 /// What a table is made from.
 enum Source {
     Nothing,
@@ -44,8 +54,8 @@ enum Source {
 pub(super) struct Followed {
     incarnation: Incarnation,
     source: Source,
-    /// What was believed of the session of the writer's lease when the table was made.
-    believed: Option<(SessionId, Belief)>,
+    /// What was believed of the writer when the table was made.
+    believed: Option<(Writer, Belief)>,
     /// Until when a lease that was never believed live here may still come to be.
     pub looks_until: Option<Instant>,
     /// The former primary, and until when it stays in the table.
@@ -83,8 +93,10 @@ impl Rows {
         }
     }
 
-    fn session(&self) -> Option<SessionId> {
-        Some(self.role.as_ref()?.lease.as_ref()?.session)
+    fn writer(&self) -> Option<Writer> {
+        let role = self.role.as_ref().filter(|role| role.holder.is_some())?;
+        let session = role.lease.as_ref().map(|lease| lease.session);
+        Some(Writer { service: self.service.spec.name.clone(), epoch: role.epoch, session })
     }
 
     fn routes(&self, incarnation: Incarnation, fits: &Fits, believed: Belief) -> Routes {
@@ -152,9 +164,10 @@ impl Followed {
         matches!(&self.source, Source::Partition(pair, ..) if pair.spec.sites.contains(site))
     }
 
-    fn belief(&self, session: SessionId, believes: &dyn Believes) -> Belief {
+    fn belief(&self, writer: &Writer, believes: &dyn Believes) -> Belief {
         match self.looks_until {
-            _ if believes.believed_live(session) => Belief::Live,
+            _ if writer.session.is_some_and(|it| believes.believed_live(it)) => Belief::Live,
+            _ if believes.believes_hold(&writer.service, writer.epoch) => Belief::Held,
             Some(until) if Instant::now() < until => Belief::NotYet,
             _ => Belief::Over,
         }
@@ -168,7 +181,7 @@ impl Followed {
     pub fn look(&mut self, name: &ServiceName, fits: &Fits, believes: &dyn Believes) {
         let is_left = self.former.as_ref().is_some_and(|(_, until)| Instant::now() >= *until);
         let differs =
-            self.believed.is_some_and(|(session, told)| self.belief(session, believes) != told);
+            self.believed.as_ref().is_some_and(|(it, told)| self.belief(it, believes) != *told);
         if is_left || differs || self.is_revision_due() {
             self.make(name, fits, believes);
         }
@@ -189,16 +202,16 @@ impl Followed {
 
     /// Makes the table anew, and tells followers if it says something else.
     pub fn make(&mut self, name: &ServiceName, fits: &Fits, believes: &dyn Believes) {
-        let session = match &self.source {
+        let writer = match &self.source {
             Source::Nothing => None,
-            Source::Service(rows) => rows.session(),
+            Source::Service(rows) => rows.writer(),
             Source::Partition(pair, partition, sites) => {
-                pair.grants.get(partition).and_then(|grant| sites[grant.owner].session())
+                pair.grants.get(partition).and_then(|grant| sites[grant.owner].writer())
             }
         };
-        self.believed = session.map(|session| (session, self.belief(session, believes)));
-        let believed = self.believed.map_or(Belief::Over, |(_, believed)| believed);
-        if believed == Belief::Live {
+        let believed = writer.as_ref().map_or(Belief::Over, |it| self.belief(it, believes));
+        self.believed = writer.map(|writer| (writer, believed));
+        if matches!(believed, Belief::Live | Belief::Held) {
             self.looks_until = None;
         }
         let routes = |rows: &Rows| rows.routes(self.incarnation, fits, believed);

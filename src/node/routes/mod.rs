@@ -15,6 +15,7 @@ mod awaited;
 pub mod encoded;
 mod fits;
 mod followed;
+pub(crate) mod holds;
 mod hub;
 mod routers;
 pub(crate) mod sentinel;

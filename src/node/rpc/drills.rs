@@ -166,10 +166,15 @@ impl DrillService for DrillHandler {
                 return Err(Invalid::new("change", "it is not set or not known", "name one").into());
             }
         };
+        let refusal = operations.failover_refusal(&command).await;
         let (turn, by) = (self.simulation.clone().lock_owned().await, caller.principal.clone());
         let answer = regent_tasks::spawn_blocking(move || {
             let _turn = turn;
-            preview(&context, &service, (by, command))
+            let mut preview = preview(&context, &service, (by, command));
+            if let Some(why) = refusal {
+                preview.missed = format!("Regent would refuse it: {why}");
+            }
+            preview
         });
         answer.await.map(Response::new).map_err(|_| Status::internal("the simulation has failed"))
     }

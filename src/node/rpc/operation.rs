@@ -185,6 +185,10 @@ impl OperationService for OperationHandler {
         let caller = self.0.admit(&request, Verb::OperationsRun, &request.get_ref().service)?;
         let request = request.into_inner();
         let (command, operation) = self.failover_command(&request, caller.until).await?;
+        if let Some(why) = self.failover_refusal(&command).await {
+            let hint = "bring a standby back first, or restart the primary with `regent restart --in-place`";
+            return Err(status::refused("not_free", why, hint));
+        }
         let reply = self.0.write(caller, request.request, &command).await?;
         let operation = operation.or(reply.revision());
         Ok(Response::new(v1::FailoverResponse {

@@ -18,11 +18,11 @@ use regent_rpc::convert::upkeep::settings_in;
 use regent_rpc::convert::verify::keys_out;
 use regent_rpc::pb::raft::peer_service_server::PeerService;
 use regent_rpc::pb::raft::{
-    AgentFact, AuditRecordsRequest, AuditRecordsResponse, CheckSettingsRequest,
-    CheckSettingsResponse, CompareRequest, CompareResponse, FitnessRequest, FitnessResponse,
-    HelloRequest, HelloResponse, KeysRequest, ObserveFactsRequest, ObserveFactsResponse,
-    ReadIndexRequest, ReadIndexResponse, RenewRequest, RenewResponse, RoutersRequest,
-    RoutersResponse, WakeRequest, WakeResponse,
+    AgentFact, AuditRecordsRequest, AuditRecordsResponse, CheckFailoverRequest,
+    CheckFailoverResponse, CheckSettingsRequest, CheckSettingsResponse, CompareRequest,
+    CompareResponse, FitnessRequest, FitnessResponse, HelloRequest, HelloResponse, KeysRequest,
+    ObserveFactsRequest, ObserveFactsResponse, ReadIndexRequest, ReadIndexResponse, RenewRequest,
+    RenewResponse, RoutersRequest, RoutersResponse, WakeRequest, WakeResponse,
 };
 use regent_rpc::pb::v1::{AnswerBatch, CallBatch, VerifyKeys};
 use tonic::{Request, Response, Status, Streaming};
@@ -37,7 +37,7 @@ use crate::agents::relay::MAX_FACTS;
 use crate::announced;
 use crate::context::NodeContext;
 use crate::error_status;
-use crate::routes::spread;
+use crate::routes::{holds, spread};
 use crate::sessions::RenewError;
 use crate::start::{Start, held_from_metadata};
 
@@ -122,7 +122,13 @@ impl PeerService for PeerHandler {
         self.0.authorize_node(&request)?;
         let left = deadline(request.metadata());
         let index = self.0.consensus.read_index(left).await.map_err(error_status::consensus)?;
-        Ok(Response::new(ReadIndexResponse { index: index.0 }))
+        let NodeContext { consensus, observations, clock, .. } = &*self.0;
+        let confirmed = match request.get_ref().wants_holds {
+            true => holds::confirm(consensus, observations, clock.as_ref(), index).await,
+            false => Vec::new(),
+        };
+        let holds = confirmed.into_iter().map(holds::hold_out).collect();
+        Ok(Response::new(ReadIndexResponse { index: index.0, holds }))
     }
 
     async fn renew(
@@ -215,6 +221,18 @@ impl PeerService for PeerHandler {
         let service = service_name("service", &request.get_ref().service)?;
         let routers = self.0.routers.of(&service, self.0.node.0);
         Ok(Response::new(RoutersResponse { routers }))
+    }
+
+    async fn check_failover(
+        &self,
+        request: Request<CheckFailoverRequest>,
+    ) -> Result<Response<CheckFailoverResponse>, Status> {
+        self.0.authorize_node(&request)?;
+        let CheckFailoverRequest { service, to } = request.get_ref();
+        let service = service_name("service", service)?;
+        let to = (!to.is_empty()).then(|| instance_name("to", to)).transpose()?;
+        let refusal = self.0.why_failover_is_pointless(&service, to.as_ref()).unwrap_or_default();
+        Ok(Response::new(CheckFailoverResponse { refusal }))
     }
 
     async fn check_settings(

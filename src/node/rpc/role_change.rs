@@ -1,7 +1,10 @@
 //! From a person's request for a switchover or a failover to its command. A dry run uses the same command.
 
+use std::time::Duration;
+
 use regent_core::command::{Command, RoleCommand};
-use regent_core::decide::roles::in_region;
+use regent_core::decide::pointless;
+use regent_core::decide::roles::{View, in_region};
 use regent_core::id::{Epoch, InstanceName, Revision, ServiceName};
 use regent_core::role::FenceKind;
 use regent_core::state::role::plan;
@@ -9,16 +12,63 @@ use regent_core::state::role::row::ServiceRole;
 use regent_core::state::version::{ANNEX_LEVEL, PREPARE_LEVEL};
 use regent_rpc::convert::common::{epoch_in, instance_name, service_name};
 use regent_rpc::convert::status;
+use regent_rpc::pb::raft::CheckFailoverRequest;
 use regent_rpc::pb::v1;
 use tokio::time::Instant;
 use tonic::Status;
 
 use super::operation::{OperationHandler, past_freeze, reason};
+use crate::context::NodeContext;
 
 /// The verdict of a failover that a person asked for.
 const OPERATOR: &str = "operator";
+/// A failover waits this long for the leader's check, and then starts without it.
+const CHECK_WITHIN: Duration = Duration::from_secs(1);
+
+impl NodeContext {
+    /// Why an operator's failover would only kill a healthy primary. Only the leader has the reports for
+    /// that, so any other coordinator answers `None`.
+    pub(super) fn why_failover_is_pointless(
+        &self,
+        service: &ServiceName,
+        to: Option<&InstanceName>,
+    ) -> Option<String> {
+        let (skew, wall, state) = (self.comparison.skew(), self.clock.wall(), self.state.read());
+        let facts = self.observations.facts();
+        let view =
+            View { state: &state, facts: &facts, term: None, skew, now: self.clock.now(), wall };
+        pointless::failover(&view, service, to).map(|why| why.to_string())
+    }
+}
 
 impl OperationHandler {
+    /// Why the failover that `command` starts must be refused. Without an answer of the leader it is not,
+    /// because an emergency command must not depend on this check. A leader of release 0.3.0 gives none.
+    pub(super) async fn failover_refusal(&self, command: &Command) -> Option<String> {
+        let (service, to) = match command {
+            Command::Role(_, RoleCommand::OpenFence { kind, .. }) if kind.is_planned() => {
+                return None;
+            }
+            Command::Role(service, RoleCommand::OpenFence { kind, .. }) => (service, kind.wanted()),
+            Command::Role(service, RoleCommand::PlanFailover { to, .. }) => (service, Some(to)),
+            Command::Role(service, RoleCommand::PlanToRegion { kind, .. })
+                if !kind.is_planned() =>
+            {
+                (service, kind.wanted())
+            }
+            _ => return None,
+        };
+        if self.0.leadership.is_here() {
+            return self.0.why_failover_is_pointless(service, to);
+        }
+        let leader = self.0.leadership.now()?;
+        let mut client = self.0.peers.peer(leader.node, &leader.address).ok()?;
+        let (service, to) = (service.to_string(), to.map(ToString::to_string).unwrap_or_default());
+        let request = self.0.peers.request(CheckFailoverRequest { service, to }, CHECK_WITHIN);
+        let answer = tokio::time::timeout(CHECK_WITHIN, client.check_failover(request)).await;
+        Some(answer.ok()?.ok()?.into_inner().refusal).filter(|why| !why.is_empty())
+    }
+
     pub(super) async fn switchover_command(
         &self,
         request: &v1::SwitchoverRequest,

@@ -24,7 +24,7 @@ pub mod stream;
 #[cfg(test)]
 mod tests;
 
-use regent_core::id::SessionId;
+use regent_core::id::{Epoch, ServiceName, SessionId};
 
 pub use change::{election_view, service_view, service_view_for};
 pub use hub::{Hub, HubConfig};
@@ -38,6 +38,11 @@ pub use stream::WatchStream;
 pub trait Believes: Send + Sync + 'static {
     /// Whether this node may name `session` as a holder now (C3).
     fn believed_live(&self, session: SessionId) -> bool;
+
+    /// Whether this node may name the primary of `epoch` now, because it holds without a lease (K9).
+    fn believes_hold(&self, _service: &ServiceName, _epoch: Epoch) -> bool {
+        false
+    }
 
     /// Age of the applied state that this node can prove, in milliseconds, for the stamps of
     /// bookmarks and snapshots.

@@ -79,11 +79,29 @@ pub struct Announced {
     pub label: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReadIndexRequest {}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadIndexRequest {
+    /// True: the answer should list the holds that the leader confirms.
+    #[prost(bool, tag = "1")]
+    pub wants_holds: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReadIndexResponse {
     #[prost(uint64, tag = "1")]
     pub index: u64,
+    /// Always empty from a leader of release 0.3.0.
+    #[prost(message, repeated, tag = "2")]
+    pub holds: ::prost::alloc::vec::Vec<ConfirmedHold>,
+}
+/// A primary that is not fenced as of the read index, and that its standbys still confirm.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConfirmedHold {
+    #[prost(string, tag = "1")]
+    pub service: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub epoch: ::core::option::Option<super::super::v1::Epoch>,
+    /// For how long its write route may stay, counted from the moment at which the request was sent.
+    #[prost(uint64, tag = "3")]
+    pub left_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RenewRequest {
@@ -230,6 +248,20 @@ pub struct AuditGap {
     pub first: u64,
     #[prost(uint64, tag = "2")]
     pub last: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckFailoverRequest {
+    #[prost(string, tag = "1")]
+    pub service: ::prost::alloc::string::String,
+    /// The instance that the operator has named. Empty: none.
+    #[prost(string, tag = "2")]
+    pub to: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckFailoverResponse {
+    /// Why the failover would only kill a healthy primary. Empty: it may start.
+    #[prost(string, tag = "1")]
+    pub refusal: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RoutersRequest {
@@ -1180,6 +1212,31 @@ pub mod peer_service_client {
                 .insert(GrpcMethod::new("regent.raft.v1.PeerService", "AuditRecords"));
             self.inner.unary(req, path, codec).await
         }
+        /// Asks the leader, which has the agents' reports, whether an operator's failover is pointless.
+        pub async fn check_failover(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CheckFailoverRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CheckFailoverResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::SmallCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/regent.raft.v1.PeerService/CheckFailover",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("regent.raft.v1.PeerService", "CheckFailover"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -1287,6 +1344,14 @@ pub mod peer_service_server {
             request: tonic::Request<super::AuditRecordsRequest>,
         ) -> std::result::Result<
             tonic::Response<super::AuditRecordsResponse>,
+            tonic::Status,
+        >;
+        /// Asks the leader, which has the agents' reports, whether an operator's failover is pointless.
+        async fn check_failover(
+            &self,
+            request: tonic::Request<super::CheckFailoverRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CheckFailoverResponse>,
             tonic::Status,
         >;
     }
@@ -1509,6 +1574,10 @@ pub mod peer_service_server {
                     let (inner, messages) = (self.inner.clone(), audit_records_messages());
                     crate::unary::serve(grpc, req, inner, messages, |it, req| it.audit_records(req))
                 }
+                "/regent.raft.v1.PeerService/CheckFailover" => {
+                    let (inner, messages) = (self.inner.clone(), check_failover_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.check_failover(req))
+                }
                 _ => {
                     Box::pin(async move {
                         let mut response = http::Response::new(
@@ -1586,6 +1655,10 @@ pub mod peer_service_server {
     }
     #[inline(never)]
     fn audit_records_messages() -> crate::unary::Messages<super::AuditRecordsRequest, super::AuditRecordsResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn check_failover_messages() -> crate::unary::Messages<super::CheckFailoverRequest, super::CheckFailoverResponse> {
         crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
     }
 }

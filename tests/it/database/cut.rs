@@ -4,7 +4,7 @@
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use regent_core::spec::Mode;
+use regent_core::spec::{CoordinatorLoss, Mode};
 use regent_lab::databases::SERVICE;
 use regent_lab::network::{CLIENT_NAME, Cut, Network, NetworkError};
 use regent_lab::process::{Fault, Process};
@@ -363,6 +363,42 @@ async fn while_the_nodes_cannot_reach_each_other_writes_go_on() {
     let ledger = load.all_kept(&rig).await;
     let gap = ledger.longest_gap(fault, back).length();
     assert!(gap <= Duration::from_secs(1), "{gap:?}: {:?}", ledger.errors());
+}
+
+async fn cut_off_from_the_coordinators_only(what: &str, mode: Mode) {
+    if !can_cut() {
+        return;
+    }
+    let rig = Rig::up_on_network(what, mode).await;
+    rig.declare(|policy| policy.on_coordinator_loss = CoordinatorLoss::Hold).await;
+    let name = rig.name(rig.redundant().await).to_string();
+    until("a renewal that names the hold", async || {
+        mode == Mode::Quorum
+            || rig.cluster.json(&["explain", SERVICE]).to_string().contains("witness")
+    })
+    .await;
+    let from = (1..=3).map(|id| format!("node-{id}")).collect();
+    network(&rig).cut(&[Cut { who: name.clone(), from, one_way: false }]).unwrap();
+    until("status to say that the route is kept", async || {
+        let said = rig.cluster.verb(&["status", SERVICE]).stdout;
+        String::from_utf8_lossy(&said).contains("keep its write route")
+    })
+    .await;
+    for node in &rig.cluster.lab.nodes {
+        let routes = rig.cluster.json(&["--endpoints", &node.grpc, "routes", SERVICE]);
+        assert_eq!(routes["routes"]["write"]["instance"], name.as_str(), "{routes}");
+    }
+    assert_eq!(rig.operations().await, []);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_coordinator_keeps_the_route_of_a_primary_that_holds_by_its_sync_set() {
+    cut_off_from_the_coordinators_only("held-quorum", Mode::Quorum).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_coordinator_keeps_the_route_of_a_primary_that_holds_by_its_witnesses() {
+    cut_off_from_the_coordinators_only("held-lease", Mode::Lease).await;
 }
 
 /// The primary's agent reports and its clients reach it, but no commit is confirmed any more.

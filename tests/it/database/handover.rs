@@ -88,6 +88,26 @@ async fn a_dry_run_changes_nothing_and_the_exit_code_of_wait_says_whether_the_go
     assert!(said["record"]["missed"].as_str().unwrap().contains("was asked for"), "{said}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn each_coordinator_refuses_a_failover_that_would_only_kill_a_healthy_primary() {
+    let rig = Rig::up("pointless", Mode::Lease).await;
+    let primary = rig.redundant().await;
+    (1..=2).for_each(|step| rig.kill_host((primary + step) % 3));
+    let failover = ["failover", SERVICE, "--reason", "a test"];
+    until("a dry run that names the refusal", async || {
+        let out = rig.cluster.verb(&[&failover[..], &["--dry-run"]].concat());
+        String::from_utf8_lossy(&[out.stdout, out.stderr].concat()).contains("would refuse")
+    })
+    .await;
+    for node in &rig.cluster.lab.nodes {
+        let out =
+            rig.cluster.verb(&[&["--endpoints", &node.grpc], &failover[..], &["--yes"]].concat());
+        let why = String::from_utf8_lossy(&out.stderr);
+        assert!(!out.status.success() && why.contains("no standby could take over"), "{why}");
+    }
+    assert_eq!(rig.operations().await, []);
+}
+
 /// A receiver of WAL with the role of an instance, and frozen. The server has a minute of patience with it.
 async fn frozen_receiver(rig: &Rig, primary: usize) -> tokio::process::Child {
     let instance = &rig.instances()[primary];

@@ -297,6 +297,8 @@ pub struct Stats {
     pub routed: u64,
     /// Times that the session of this lease was taken, and the node did not know that.
     pub routed_late: u64,
+    /// Times that a node named a primary only because the leader had confirmed its hold.
+    pub routed_held: u64,
     /// Planned fences that began where routers are waited for.
     pub drained: u64,
     /// Times that all of these routers had left.
@@ -352,6 +354,7 @@ impl Stats {
         self.held_up += other.held_up;
         self.routed += other.routed;
         self.routed_late += other.routed_late;
+        self.routed_held += other.routed_held;
         self.drained += other.drained;
         self.left += other.left;
         self.replaced += other.replaced;

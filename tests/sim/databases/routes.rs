@@ -1,5 +1,7 @@
 //! The routes of each node, and their judge (S8, C3). No node may name an instance whose session was
 //! taken because its time was over, whatever the node has heard since, and however late it applies.
+//! The exception is a confirmed hold (K9), whose route must end before a grant that rests on a lapse, and
+//! within a ttl after any other grant.
 //!
 //! A node applies the log in order, some of it late: its disk is slow, it was cut off, it was restarted.
 //! It asks for read indexes as the product does. Nothing here changes what else happens in a run.
@@ -10,9 +12,10 @@ use std::rc::Rc;
 use regent_core::agent::instruct::Rows;
 use regent_core::decide;
 use regent_core::effect::{Applied, ClockEffect};
-use regent_core::id::{Revision, SessionId};
+use regent_core::id::{Epoch, Revision, SessionId};
 use regent_core::lease::{NodeClock, Rules};
 use regent_core::reply::Reply;
+use regent_core::role::OutProof;
 use regent_core::route::table::{Belief, Fitnesses, Heard, Routes, Write};
 
 use super::net::End;
@@ -46,6 +49,11 @@ pub struct Routers {
     nodes: Vec<Node>,
     /// Sessions whose time was over, and since when that is committed.
     over: BTreeMap<SessionId, Time>,
+    /// The epoch of the newest rows.
+    epoch: Epoch,
+    /// The earlier epochs, and when the route of each one's hold must have ended.
+    replaced: BTreeMap<Epoch, Time>,
+    longest_ttl_ms: u64,
 }
 
 impl Routers {
@@ -71,6 +79,9 @@ impl World {
             _ => 0,
         };
         let clocks = applied.clocks.iter().map(|effect| (*effect, ttl(effect))).collect();
+        if let Some(rows) = &rows {
+            self.note_epoch(rows);
+        }
         self.routers.log.push(Entry { at: applied.revision, clocks, rows });
         if matches!(applied.reply, Reply::Expired { .. }) {
             for effect in &applied.clocks {
@@ -78,6 +89,21 @@ impl World {
                     self.routers.over.entry(*session).or_insert(self.now);
                 }
             }
+        }
+    }
+
+    fn note_epoch(&mut self, rows: &Rows) {
+        let (Some(service), Some(role)) = (&rows.service, &rows.role) else { return };
+        let routers = &mut self.routers;
+        routers.longest_ttl_ms = routers.longest_ttl_ms.max(service.spec.policy.ttl_ms);
+        let before = std::mem::replace(&mut routers.epoch, role.epoch);
+        if before != role.epoch {
+            let out = rows.operation.as_ref().and_then(|(_, row)| row.out);
+            let grace_ms = match out {
+                Some(OutProof::Lapsed) => 0,
+                _ => self.rules.long(routers.longest_ttl_ms).as_ms(),
+            };
+            routers.replaced.insert(before, self.now + grace_ms * MS);
         }
     }
 
@@ -106,6 +132,7 @@ impl World {
             self.apply_routes(n);
         }
         self.judge_routes(n);
+        self.judge_held_route(n);
     }
 
     fn apply_routes(&mut self, n: usize) {
@@ -141,11 +168,14 @@ impl World {
             if !world.can_commit(leader) || !world.net.joins(End::Node(leader), End::Node(n)) {
                 return;
             }
-            let answer = world.coord.state.revision();
+            let (coord, answer) = (&world.coord, world.coord.state.revision());
+            let now = coord.nodes[leader].machine.read(world.now);
+            let holds = decide::held_routes::confirmed(&coord.state, &coord.facts, now);
             world.later(back, Place::Node(n, boot), move |world| {
                 let node = &mut world.routers.nodes[n];
                 if node.boot == boot {
                     node.clock.read_index_answered(sent, answer);
+                    node.clock.holds_confirmed(sent, holds);
                 }
             });
         });
@@ -166,6 +196,23 @@ impl World {
         self.coord.facts.followed(&service_name(), routers);
     }
 
+    /// K9, at this instant.
+    fn judge_held_route(&mut self, n: usize) {
+        let (node, now) = (&self.routers.nodes[n], self.coord.nodes[n].machine.read(self.now));
+        let Some(role) = node.rows.role.as_ref().filter(|role| role.routes_open) else { return };
+        if !node.clock.believes_hold(&service_name(), role.epoch, now) {
+            return;
+        }
+        self.check.stats.routed_held += u64::from(role.lease.is_none());
+        let end = self.routers.replaced.get(&role.epoch).filter(|end| **end < self.now);
+        if let (Some(end), true) = (end, self.options.pages) {
+            let (epoch, late) = (role.epoch, (self.now - end) / MS);
+            let text =
+                format!("S8: node {n} keeps the route of the hold of {epoch} {late} ms too long");
+            self.check.broken_within(text);
+        }
+    }
+
     /// S8, at this instant.
     fn judge_routes(&mut self, n: usize) {
         let node = &self.routers.nodes[n];
@@ -177,7 +224,7 @@ impl World {
         let Some(over) = self.routers.over.get(&lease.session).copied() else { return };
         self.check.stats.routed_late += 1;
         let now = self.coord.nodes[n].machine.read(self.now);
-        let believes = |session| match node.clock.believed_live(session, now) {
+        let believes = |_| match node.clock.believed_live(lease.session, now) {
             true => Belief::Live,
             false => Belief::Over,
         };

@@ -231,6 +231,7 @@ fn no_node_sends_anybody_to_a_primary_whose_time_was_over() {
         let options = Options { profile: Profile::Splits, mode: Some(mode), ..Options::default() };
         let stats = sum(&options, 50);
         assert!(stats.routed > 10_000 && stats.routed_late > 500, "{stats:?}");
+        assert!(stats.routed_held > 0, "{stats:?}");
     }
 }
 

@@ -4,7 +4,7 @@ use std::cell::OnceCell;
 
 use super::{Look, Memory, View, calm, zone};
 use crate::decide::Decision;
-use crate::id::ServiceName;
+use crate::id::{InstanceName, ServiceName};
 use crate::reason::Reason;
 
 /// A leader that has all facts from its first look on.
@@ -27,6 +27,11 @@ impl Rehearsal {
             look.take(seen, false, &mut decision);
         }
         decision
+    }
+
+    /// Whether the disk of an instance would let it be primary.
+    pub fn can_write(&mut self, view: &View<'_>, name: &ServiceName, one: &InstanceName) -> bool {
+        self.at(view, name).is_none_or(|(look, _)| look.can_write(one))
     }
 
     fn at<'l>(

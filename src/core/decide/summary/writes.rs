@@ -6,6 +6,7 @@ use super::code::{Code, Severity};
 use super::evidence::Evidence;
 use super::value::{Problem, Writes};
 use crate::decide::health::Health;
+use crate::decide::held_routes;
 use crate::decide::roles::View;
 use crate::decide::roles::verdict::{self, Verdict};
 use crate::id::InstanceName;
@@ -14,6 +15,7 @@ use crate::reason::Reason;
 use crate::role::condition::ConditionKind;
 use crate::role::observe::{Observation, Run};
 use crate::spec::InstanceSpec;
+use crate::state::role::judge::Case;
 use crate::state::role::row::ServiceRole;
 
 /// A test commit counts for this long after it has returned. A resting agent begins one each 3.2 s, and its
@@ -117,6 +119,7 @@ impl Evidence<'_> {
             None if !self.has_heard_all => unknown(reason!(health_new_leader), Reason::NONE),
             None if self.spec.instances.iter().all(|it| self.report(&it.name).is_none()) => {
                 let (what, next) = (reason!(health_all_silent), reason!(next_check_all_hosts));
+                let what = self.without_route(role, &what).unwrap_or(what);
                 let problem = Problem::new(Code::WritesUnknown, what, next);
                 (Writes::Unknown, Some(Problem { severity: Severity::Critical, ..problem }))
             }
@@ -125,9 +128,40 @@ impl Evidence<'_> {
                     Verdict::NotEnoughObservers => reason!(health_primary_unseen, primary),
                     _ => reason!(health_agent_silent, primary),
                 };
-                unknown(what, reason!(next_check_agent, instance = primary))
+                self.of_silent(role, primary, what)
             }
         }
+    }
+
+    /// Clients that ask the agents may still write, so a lost route does not prove that writes are down.
+    fn of_silent(&self, role: &ServiceRole, primary: &InstanceName, why: Reason) -> Answer {
+        let service = &self.spec.name;
+        if let Some(what) = self.without_route(role, &why) {
+            let next = reason!(next_get_route_back, instance = primary, service);
+            let problem = Problem::new(Code::WritesUnknown, what, next);
+            return (Writes::Unknown, Some(Problem { severity: Severity::Critical, ..problem }));
+        }
+        let what = match role.lease.is_none() && self.is_hold_confirmed() {
+            true => reason!(health_route_kept, why),
+            false => why,
+        };
+        unknown(what, reason!(next_check_agent, instance = primary))
+    }
+
+    fn is_hold_confirmed(&self) -> bool {
+        let View { state, facts, now, .. } = *self.view;
+        held_routes::left_ms(state, facts, &self.spec.name, now).is_some()
+    }
+
+    /// Adds to `why` that the primary has lost its write route together with its lease (K9), if it has.
+    fn without_route(&self, role: &ServiceRole, why: &Reason) -> Option<Reason> {
+        if role.lease.is_some() || role.paused.is_some() || self.is_hold_confirmed() {
+            return None;
+        }
+        Some(match held_routes::may_hold(&Case::of(self.view.state, &self.spec.name, None)?) {
+            true => reason!(health_route_gone, why),
+            false => reason!(health_route_not_held, why),
+        })
     }
 
     /// The standbys that receive WAL from a server that is not a declared instance.

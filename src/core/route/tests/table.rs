@@ -189,7 +189,7 @@ fn the_table_follows_the_log_and_this_nodes_belief() {
             operation.as_ref(),
             heard(&fit),
             |s| {
-                asked.set(Some(s));
+                asked.set(s);
                 believed
             },
         );

@@ -1,8 +1,8 @@
 //! Each rule of `Mutant::OF_THE_CORE` is left out once, and its test must fail.
 
 use super::{
-    abroad, answers, asking, calls, disasters, former, last_copy, moves, outs, outside, permits,
-    regions, relays, rounds, windows, witnesses,
+    abroad, answers, asking, calls, disasters, former, held_routes, last_copy, moves, outs,
+    outside, permits, regions, relays, rounds, windows, witnesses,
 };
 use crate::agent::hold::tests::{Event, keeps_its_word};
 use crate::agent::machine::tests::{self as machine, promises};
@@ -229,6 +229,11 @@ fn test_of_takeover(mutant: Mutant) -> fn() {
         Mutant::ProbedSinceCommand | Mutant::NoWritableSource => {
             outside::one_agent_that_sees_a_writable_host_refuses_and_an_old_or_unclear_probe_waits
         }
+        Mutant::HeldRouteUnfenced => held_routes::a_fence_ends_the_confirmations_at_once,
+        Mutant::HeldRouteAges => {
+            held_routes::a_route_lasts_at_most_one_ttl_after_the_last_confirmation
+        }
+        Mutant::HeldRouteByFlush => held_routes::in_lease_mode_each_witness_must_flush_new_wal,
         other => panic!("{other:?} has no test"),
     }
 }

@@ -42,6 +42,15 @@ impl Watched {
         Self { bench, summaries: Summaries::default(), term: 1 }.now()
     }
 
+    /// The same for a leader that has led for long enough to read silence.
+    pub fn settled(mut bench: Bench) -> ServiceSummary {
+        bench.now -= 3_000;
+        let mut watched = Self { bench, summaries: Summaries::default(), term: 1 };
+        watched.now();
+        watched.bench.now += 3_000;
+        watched.now()
+    }
+
     fn now(&mut self) -> ServiceSummary {
         let Bench { state, facts, now, .. } = &self.bench;
         let (term, skew) = (Some(self.term), SkewVerdict::Agrees);
