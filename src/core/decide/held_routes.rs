@@ -34,6 +34,7 @@ pub fn confirmed(state: &State, facts: &Facts, now: Reading) -> Vec<ConfirmedHol
 /// Whether the primary can continue after its lease has expired.
 pub(super) fn may_hold(case: &Case<'_>) -> bool {
     case.hold().is_some()
+        || case.has_renewed_in_pause()
         || case.policy.on_coordinator_loss == CoordinatorLoss::Hold
             && !case.role.lapse_counts(case.policy.mode)
 }
@@ -56,6 +57,11 @@ pub(super) fn left_ms(
     // K8 waits for the ttl of the last renewal. A longer one may have been declared since.
     let renewed_ttl_ms = case.last().filter(|last| last.epoch == role.epoch)?.ttl_ms;
     let ttl_ms = renewed_ttl_ms.min(case.spec.policy.ttl_ms);
+    // No timeout can replace a primary whose fencer a pause has disarmed (E5), and the agents of its standbys
+    // may be stopped too.
+    if case.has_renewed_in_pause() {
+        return Some(ttl_ms);
+    }
     let age_ms = confirmation_age_ms(&case, facts, now).filter(|age_ms| *age_ms < ttl_ms)?;
     Some(if leaves_out(Mutant::HeldRouteAges) { ttl_ms } else { ttl_ms - age_ms })
 }

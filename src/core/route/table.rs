@@ -90,8 +90,8 @@ pub enum Closed {
     /// This node cannot prove that the primary's lease still runs. `holds`: what was said before need
     /// not be taken back.
     Unproven {
-        /// By the policy the primary serves on without the coordinators (protocol.md K), or this node
-        /// has only begun to look.
+        /// The primary continues without the coordinators, by its policy (protocol.md K) or during a pause.
+        /// Or this node has only begun to look.
         holds: bool,
     },
 }
@@ -247,7 +247,7 @@ fn write(
         return Write::Nobody(Closed::Undeclared);
     };
     let policy = &service.spec.policy;
-    let holds = policy.on_coordinator_loss == CoordinatorLoss::Hold;
+    let holds = policy.on_coordinator_loss == CoordinatorLoss::Hold || role.paused.is_some();
     match belief {
         _ if leaves_out(Mutant::RoutesBelieve) => {}
         Belief::Live | Belief::Held => {}

@@ -10,10 +10,12 @@ use crate::decide::held_routes;
 use crate::decide::roles::View;
 use crate::decide::roles::verdict::{self, Verdict};
 use crate::id::InstanceName;
+use crate::limits::AGENT_GRACE_MS;
 use crate::reason;
 use crate::reason::Reason;
+use crate::role::Armed;
 use crate::role::condition::ConditionKind;
-use crate::role::observe::{Observation, Run};
+use crate::role::observe::{Observation, Run, WithoutAgent};
 use crate::spec::InstanceSpec;
 use crate::state::role::judge::Case;
 use crate::state::role::row::ServiceRole;
@@ -124,8 +126,12 @@ impl Evidence<'_> {
                 (Writes::Unknown, Some(Problem { severity: Severity::Critical, ..problem }))
             }
             None => {
-                let what = match found.verdict {
-                    Verdict::NotEnoughObservers => reason!(health_primary_unseen, primary),
+                let what = match (found.verdict, self.grace_age_ms(primary)) {
+                    (_, Some(ago_ms)) => {
+                        let (ago_s, grace_s) = (ago_ms / 1_000, AGENT_GRACE_MS / 1_000);
+                        reason!(health_agent_in_grace, primary, ago_s, grace_s)
+                    }
+                    (Verdict::NotEnoughObservers, _) => reason!(health_primary_unseen, primary),
                     _ => reason!(health_agent_silent, primary),
                 };
                 self.of_silent(role, primary, what)
@@ -141,11 +147,25 @@ impl Evidence<'_> {
             let problem = Problem::new(Code::WritesUnknown, what, next);
             return (Writes::Unknown, Some(Problem { severity: Severity::Critical, ..problem }));
         }
+        let case = Case::of(self.view.state, service, None);
         let what = match role.lease.is_none() && self.is_hold_confirmed() {
+            _ if case.is_some_and(|case| case.has_renewed_in_pause()) => {
+                reason!(health_agent_down_disarmed, why)
+            }
             true => reason!(health_route_kept, why),
             false => why,
         };
         unknown(what, reason!(next_check_agent, instance = primary))
+    }
+
+    /// How long ago the primary's agent was stopped with a grace period (E6), if that has not ended.
+    fn grace_age_ms(&self, primary: &InstanceName) -> Option<u64> {
+        let View { state, facts, now, .. } = *self.view;
+        let is_recorded =
+            Case::of(state, &self.spec.name, None)?.last()?.report.armed == Armed::Weak;
+        let is_requested = self.primary_without_agent() == Some(WithoutAgent::KilledAfterGrace);
+        let age_ms = facts.of(&self.spec.name, primary)?.age(now).as_ms();
+        (is_requested && is_recorded && age_ms < AGENT_GRACE_MS).then_some(age_ms)
     }
 
     fn is_hold_confirmed(&self) -> bool {

@@ -5,6 +5,7 @@ use regent_formats::Format;
 
 use super::bench::*;
 use crate::command::{Command, RoleCommand};
+use crate::decide::held_routes;
 use crate::id::Nonce;
 use crate::limits::AGENT_GRACE_MS;
 use crate::mutant::{Mutant, with};
@@ -61,6 +62,20 @@ fn a_resume_leaves_the_agent_time_for_its_new_session() {
     bench.set_pause(false);
     bench.decide_for(&["a", "b", "c"], 1_000);
     assert_eq!(bench.proposals(), [""; 0]);
+}
+
+#[test]
+fn a_paused_primary_keeps_its_route_without_any_agent_until_a_fence() {
+    for mode in [Mode::Quorum, Mode::Lease] {
+        let mut bench = Bench::paused(mode, EVIDENCE_LEVEL);
+        bench.cut(&["a", "b", "c"], true, 60_000);
+        bench.let_lease_lapse();
+        let holds =
+            |bench: &Bench| held_routes::confirmed(&bench.state, &bench.facts, at(bench.now)).len();
+        assert_eq!(holds(&bench), 1);
+        bench.open_fence(FenceKind::Failover { verdict: "by hand".into(), to: None });
+        assert_eq!(holds(&bench), 0);
+    }
 }
 
 #[test]
