@@ -125,14 +125,17 @@ impl Frame {
             label: format!("agent of {}", config.instance),
         };
         let (cut, cuts) = watch::channel(tokio::time::Instant::now());
-        tasks.spawn(erased(link::run(client, speaker, heard_tx, cuts)));
         notes.hurry();
         let (report_every, fence_budget_ms) = (local::micros(beat.every()), config.fence_budget_ms);
         let setup = Setup { nonce, fence_budget_ms, report_every, host: owner::host(&host) };
         let facts =
             Facts { now: regent_fencer::clock::now(), fencer: guard.facts(), ..Facts::default() };
+        let machine = Machine::new(setup, notes.book.clone(), known, facts);
+        let (least_ttl_ms, least) = watch::channel(machine.least_ttl_ms());
+        tasks.spawn(erased(link::run(client, speaker, heard_tx, cuts, least)));
         let agent = Agent {
-            machine: Machine::new(setup, notes.book.clone(), known, facts),
+            machine,
+            least_ttl_ms,
             server,
             reports,
             guard,

@@ -70,12 +70,13 @@ pub struct Speaker {
 }
 
 /// Keeps a session and a stream until the agent stops listening to `heard`. `cuts` says until when a drill
-/// keeps the stream down.
+/// keeps the stream down. `least_ttl_ms` is the ttl below which a new session would lose the primary's lease.
 pub async fn run(
     client: Client,
     speaker: Speaker,
     heard: mpsc::Sender<Heard>,
     mut cuts: watch::Receiver<tokio::time::Instant>,
+    least_ttl_ms: watch::Receiver<u64>,
 ) {
     let mut session: Option<(Session, u64)> = None;
     let mut refusals = Backoff::new(PAUSE, LONGEST_PAUSE);
@@ -84,7 +85,7 @@ pub async fn run(
         let cut_until = *cuts.borrow_and_update();
         tokio::time::sleep_until(cut_until).await;
         let wanted = match policy(&client, &speaker).await {
-            Ok(policy) => policy.ttl_ms,
+            Ok(policy) => policy.ttl_ms.max(*least_ttl_ms.borrow()),
             Err(why) => match &session {
                 Some((_, ttl)) => *ttl,
                 None => {

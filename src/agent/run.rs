@@ -47,6 +47,8 @@ pub(crate) struct Agent {
     pub look: Arc<Notify>,
     /// A drill keeps the link down until then.
     pub cut: watch::Sender<Instant>,
+    /// Tells the link [`Machine::least_ttl_ms`].
+    pub least_ttl_ms: watch::Sender<u64>,
     pub link: Link,
     /// The address at which routers ask for this instance's role.
     pub check: String,
@@ -121,6 +123,7 @@ impl Agent {
             {
                 self.drive(news);
             }
+            self.least_ttl_ms.send_replace(self.machine.least_ttl_ms());
             self.aim_probes();
             if let Some(postgres) = self.server.postgres() {
                 postgres.look_after(&self.machine);

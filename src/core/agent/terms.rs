@@ -105,7 +105,7 @@ impl Terms {
     /// Whether a commit that the sync set has acknowledged can replace the lease (K1). During a pause it
     /// always can, so that the coordinators can be stopped under every policy.
     pub fn certifies(&self) -> bool {
-        self.mode == Mode::Quorum && (self.holds || self.disarms_for.is_some())
+        self.mode == Mode::Quorum && (self.holds || self.is_paused)
     }
 }
 

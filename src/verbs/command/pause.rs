@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use regent_core::limits::AGENT_GRACE_MS;
 use regent_core::spec::{Mode, Policy};
 use regent_rpc::convert::topology::service_in;
 use regent_rpc::method;
@@ -39,7 +40,10 @@ enum Fencer {
     NoPrimary,
     Disarmed,
     /// It keeps its deadline because of this policy key.
-    KeepsDeadline(&'static str),
+    KeepsDeadline {
+        key: &'static str,
+        is_degraded: bool,
+    },
     /// The agent has not confirmed the pause yet.
     Pending,
     AgentSilent,
@@ -54,16 +58,19 @@ impl Fencer {
         let Some(role) = answer.role.as_ref().filter(|role| !role.holder.is_empty()) else {
             return Self::NoPrimary;
         };
-        if let Some(key) = policy.deadline_in_pause() {
-            return Self::KeepsDeadline(key);
-        }
         let Some(seen) = primary_report(answer) else { return Self::AgentSilent };
         // A report from before this pause could be about an earlier one.
-        let is_recorded = role.paused.as_ref().is_some_and(|it| renewed_pause(answer) >= it.since);
-        match seen.without_agent() {
+        let last = last_renewal(answer);
+        let is_recorded =
+            role.paused.as_ref().zip(last).is_some_and(|(it, last)| last.pause >= it.since);
+        let is_unlimited = last.is_some_and(|it| it.hold_limit_ms == 0 && it.rpo.is_none());
+        match (seen.without_agent(), policy.deadline_in_pause()) {
             _ if seen.run() == Run::Down => Self::NoPrimary,
-            WithoutAgent::KeepsRunning if is_recorded => Self::Disarmed,
-            WithoutAgent::Unspecified
+            (WithoutAgent::KeepsRunning, None) if is_recorded => Self::Disarmed,
+            (WithoutAgent::KilledAtDeadline, Some(key)) if is_unlimited => {
+                Self::KeepsDeadline { key, is_degraded: role.unprotected }
+            }
+            (WithoutAgent::Unspecified, _)
                 if role.fence.is_none() && (is_recorded || policy.mode == Mode::Quorum) =>
             {
                 Self::OlderRelease(policy.mode)
@@ -76,7 +83,7 @@ impl Fencer {
     fn is_disarmed(&self) -> Option<bool> {
         match self {
             Self::Disarmed => Some(true),
-            Self::KeepsDeadline(_) => Some(false),
+            Self::KeepsDeadline { .. } => Some(false),
             _ => None,
         }
     }
@@ -84,11 +91,14 @@ impl Fencer {
     fn warning(&self, primary: &str) -> Option<String> {
         let cause = match self {
             Self::NoPrimary | Self::Disarmed => return None,
-            Self::KeepsDeadline(key) => {
+            Self::KeepsDeadline { key, is_degraded } => {
+                let others = match is_degraded {
+                    true => "Its commits wait for no standby, so it needs the coordinators too",
+                    false => "You can stop the coordinators and the other agents",
+                };
                 return Some(format!(
                     "Because of policy.{key}, the fencer of primary {primary} keeps its deadline. It kills \
-                     the server within seconds if you stop that agent, so switch over first. You can stop \
-                     the coordinators and the other agents"
+                     the server within seconds if you stop that agent, so switch over first. {others}"
                 ));
             }
             Self::OlderRelease(Mode::Lease) => {
@@ -110,18 +120,21 @@ impl Fencer {
     }
 }
 
+fn primary_fact(answer: &v1::ExplainResponse) -> Option<&v1::Fact> {
+    let primary = &answer.role.as_ref()?.holder;
+    answer.instances.iter().find(|it| it.instance == *primary)?.fact.as_ref()
+}
+
 /// The recent report of the primary's agent.
 fn primary_report(answer: &v1::ExplainResponse) -> Option<&v1::Observation> {
-    let primary = &answer.role.as_ref()?.holder;
-    let fact = answer.instances.iter().find(|it| it.instance == *primary)?.fact.as_ref()?;
+    let fact = primary_fact(answer)?;
     fact.observation.as_ref().filter(|_| fact.lost_ms.is_none() && fact.age_ms <= SILENT_MS)
 }
 
-/// The pause in the primary's last committed renewal, or 0 if there is none.
-fn renewed_pause(answer: &v1::ExplainResponse) -> u64 {
-    let epoch = answer.role.as_ref().map(|role| &role.epoch);
-    let last = answer.said.as_ref().filter(|said| Some(&said.epoch) == epoch);
-    last.and_then(|said| said.report.as_ref()).map_or(0, |report| report.pause)
+/// The last committed renewal of the present primary.
+fn last_renewal(answer: &v1::ExplainResponse) -> Option<&v1::HolderReport> {
+    let epoch = &answer.role.as_ref()?.epoch;
+    answer.said.as_ref().filter(|said| said.epoch == *epoch)?.report.as_ref()
 }
 
 async fn explain(cluster: &Cluster, service: &str) -> Outcome<v1::ExplainResponse> {
@@ -185,22 +198,31 @@ pub async fn resume(context: &Context, Args { service, reason }: Args) -> Outcom
     Ok(())
 }
 
-/// Warns if the primary's fencer was disarmed for a pause, and its agent is not there to arm it or to stop
-/// it.
+/// Warns if the primary outlives its lease, in a pause or a grace period, and Regent cannot reach its agent.
 pub(super) async fn warn_if_unstoppable(context: &Context, cluster: &Cluster, service: &str) {
     /// A failover must not wait for a warning.
     const WITHIN: Duration = Duration::from_millis(300);
-    let Ok(Ok(answer)) = tokio::time::timeout(WITHIN, explain(cluster, service)).await else {
-        return;
-    };
-    let is_unstoppable = renewed_pause(&answer) > 0 && primary_report(&answer).is_none();
-    if let Some(v1::Role { holder, .. }) = answer.role.filter(|_| is_unstoppable) {
-        context.out.note(&format!(
-            "The agent of primary {holder} does not report, and a pause has disarmed its fencer. Regent \
-             cannot stop that server until the agent is back. After a failover it would still accept \
-             connections, so start the agent or stop the server"
-        ));
+    if let Ok(Ok(answer)) = tokio::time::timeout(WITHIN, explain(cluster, service)).await {
+        unstoppable(&answer).inspect(|warning| context.out.note(warning));
     }
+}
+
+fn unstoppable(answer: &v1::ExplainResponse) -> Option<String> {
+    let primary = &answer.role.as_ref().filter(|_| primary_report(answer).is_none())?.holder;
+    let is_in_grace = primary_fact(answer).is_some_and(|fact| {
+        let seen = fact.observation.as_ref();
+        fact.age_ms < AGENT_GRACE_MS
+            && seen.is_some_and(|it| it.without_agent() == WithoutAgent::KilledAfterGrace)
+    });
+    let (cause, until) = match last_renewal(answer)?.pause {
+        0 if is_in_grace => ("was stopped", "its grace period of 30 s ends"),
+        0 => return None,
+        _ => ("does not report, and a pause has disarmed its fencer", "you stop it"),
+    };
+    Some(format!(
+        "The agent of primary {primary} {cause}. A switchover needs that agent. After a failover the old \
+         primary may accept connections until the agent reports again, or until {until}"
+    ))
 }
 
 #[cfg(test)]
@@ -247,7 +269,26 @@ mod tests {
             assert_eq!((warns, &found), (wanted != Fencer::Disarmed, &wanted));
         }
         policy.placement.hold_limit_ms = 9_000;
-        let found = Fencer::of(&policy, &answer(0, KilledAtDeadline, None));
-        assert_eq!(found, Fencer::KeepsDeadline("hold_limit_ms"));
+        let mut limited = answer(0, KilledAtDeadline, None);
+        let wanted = Fencer::KeepsDeadline { key: "hold_limit_ms", is_degraded: false };
+        assert_eq!(Fencer::of(&policy, &limited), wanted);
+        limited
+            .said
+            .iter_mut()
+            .flat_map(|it| &mut it.report)
+            .for_each(|it| it.hold_limit_ms = 9_000);
+        assert_eq!(Fencer::of(&policy, &limited), Fencer::Pending, "the limit still binds");
+    }
+
+    #[test]
+    fn a_primary_is_unstoppable_only_without_its_agent_and_in_a_pause_or_a_grace_period() {
+        use WithoutAgent::{KeepsRunning, KilledAfterGrace, KilledAtDeadline};
+        let answers = [
+            answer(9, KeepsRunning, Some(1)),
+            answer(0, KilledAfterGrace, Some(1)),
+            answer(9, KeepsRunning, None),
+            answer(0, KilledAtDeadline, Some(1)),
+        ];
+        assert_eq!(answers.map(|it| unstoppable(&it).is_some()), [true, true, false, false]);
     }
 }

@@ -140,6 +140,7 @@ pub async fn switchover(context: &Context, args: Switchover) -> Outcome {
         context.out.note(UNLOGGED);
     }
     knows_regions(&cluster, &args.to_region).await?;
+    super::pause::warn_if_unstoppable(context, &cluster, &args.service).await;
     let request = v1::SwitchoverRequest {
         request: cluster.request(),
         service: args.service.clone(),

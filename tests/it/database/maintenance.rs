@@ -53,6 +53,8 @@ impl Site {
 
 async fn a_pause_outlasts_agent_and_coordinators(what: &str, mode: Mode) {
     let mut site = Site::up(what, mode, CoordinatorLoss::Stop).await;
+    // The lease keeps its longer ttl, and the next agent must ask for that one.
+    site.rig.declare(|policy| policy.ttl_ms -= 200).await;
     let paused = site.rig.cluster.json(&["pause", SERVICE, "--reason", "maintenance"]);
     assert_eq!(paused["fencer_disarmed"], true);
     end_agent(&site.rig, site.primary, Fault::Kill).await;

@@ -9,8 +9,8 @@
 //! failover of a dead host would then need an approval.
 
 use super::{Effect, Machine, Notice};
-use crate::agent::Halt;
-use crate::id::RenewalNumber;
+use crate::agent::{Halt, Step};
+use crate::id::{RenewalNumber, Revision};
 use crate::limits::AGENT_GRACE_MS;
 use crate::mutant::{Mutant, leaves_out};
 use crate::spec::Mode;
@@ -21,6 +21,9 @@ use crate::time::{Micros, Reading};
 const LAST_RENEWAL_WITHIN: Micros = Micros::from_ms(500);
 /// It waits longer for the renewal that allows a grace period.
 const GRACE_WITHIN: Micros = Micros::from_ms(1_000);
+/// A change of the sync set blocks all commits until it is complete (D7), and no other process would complete
+/// it. So the agent waits this long for one that is under way.
+const NAMES_WITHIN: Micros = Micros::from_ms(5_000);
 
 #[derive(Debug, Default)]
 pub(super) struct Grace {
@@ -29,6 +32,8 @@ pub(super) struct Grace {
     /// Renewals call the fencer weak since then.
     is_requested: bool,
     is_given: bool,
+    /// The sync set that a step has begun to put in force, until that is complete.
+    changing_to: Option<Revision>,
     /// The number of the deadline that replaces the grace period of an earlier start.
     shortened: Option<RenewalNumber>,
 }
@@ -59,7 +64,23 @@ impl Machine {
             true => self.grace.is_given,
             false => self.renewed_since_stop().is_some(),
         };
-        is_done || !self.holds_lease() || self.now().since(stopped_at) >= within
+        let waited = self.now().since(stopped_at);
+        (is_done || !self.holds_lease() || waited >= within)
+            && (!self.is_changing_names() || waited >= NAMES_WITHIN)
+    }
+
+    /// Remembers a change of the sync set, because commits stay blocked if its step fails.
+    pub(super) fn note_change_of_names(&mut self) {
+        if let Some((_, Step::SetNames(set))) = self.step() {
+            self.grace.changing_to = Some(set.revision);
+        } else if self.local.names == self.grace.changing_to {
+            self.grace.changing_to = None;
+        }
+    }
+
+    fn is_changing_names(&self) -> bool {
+        let is_unfinished = |set| self.local.names != Some(set) || self.step().is_some();
+        self.leads() && self.local.running && self.grace.changing_to.is_some_and(is_unfinished)
     }
 
     /// When the newest acknowledged renewal was sent, if that was after the order to stop.
@@ -118,7 +139,8 @@ impl Machine {
             true => self.grace.stopped_at,
             false => self.renewed_since_stop().filter(|_| is_recorded),
         };
-        if let Some(sent) = sent.filter(|_| !self.grace.is_given && self.allows_grace()) {
+        let is_due = !self.grace.is_given && !self.is_changing_names() && self.allows_grace();
+        if let Some(sent) = sent.filter(|_| is_due) {
             self.grace.is_given = true;
             let arm = self.next_arm(sent.plus(self.lasts(AGENT_GRACE_MS)));
             self.emit(Effect::Arm(arm));

@@ -203,6 +203,7 @@ impl Machine {
         self.rename_streams();
         self.judge_source();
         self.begin_steps();
+        self.note_change_of_names();
         if self.is_storing() {
             return;
         }

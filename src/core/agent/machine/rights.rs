@@ -36,6 +36,8 @@ pub(super) struct Lease {
     armed_until: Option<Reading>,
     /// When the fencer was last asked to give up its deadline, and for which pause.
     disarmed: Option<(Reading, Revision)>,
+    /// Until when the last pause lets the primary serve without a right.
+    free_until: Option<Reading>,
     /// The renewal that was acknowledged last when the server ended.
     crashed_at: Option<RenewalNumber>,
     /// The shell's orders in force.
@@ -110,15 +112,13 @@ impl Machine {
         let until = self.lease.hold.bound(&self.lease.right, until, budget);
         let pausing = self.pausing();
         self.lease.naming = match self.leads() {
-            true => Naming::decide(until, pausing.is_free() && self.commits_alone(), now),
+            true => Naming::decide(until, self.serves_by_pause(pausing), now),
             false => Naming::Never,
         };
         (self.view.holds_lease, self.view.may_serve) =
             (held.is_some(), self.lease.naming.may_serve());
         if self.view.may_serve {
             self.local.may_serve();
-        } else if pausing.is_free() {
-            self.notice_clients();
         }
         match (pausing.may_disarm().filter(|_| !self.is_rpo_enforced()), until) {
             _ if !self.leads() => {}
@@ -140,12 +140,22 @@ impl Machine {
         self.book.unprotected || self.lease.terms.as_ref().is_some_and(|it| it.mode == Mode::Lease)
     }
 
-    /// A primary that this start has taken over may still admit clients, and no deadline ends that in a
-    /// pause. If it gets no right within a ttl, it counts as open, so that the next step closes it.
-    fn notice_clients(&mut self) {
-        let ttl = Micros::from_ms(self.lease.terms.as_ref().map_or(0, |terms| terms.ttl_ms));
-        let has_waited = self.local.shut_since.is_some_and(|since| self.now().since(since) >= ttl);
-        self.local.open |= self.leads() && has_waited && !self.local.shut && self.work.is_idle();
+    /// Whether the primary may serve without a right, because a pause has disarmed its fencer. After a resume
+    /// that lasts for up to a ttl, in which an agent that has just reconnected gets its lease. Renewals name
+    /// the pause until the fencer is armed again, so the log takes no proof from that time.
+    fn serves_by_pause(&mut self, pausing: Pausing) -> bool {
+        if pausing.is_free() {
+            let ttl_ms = self.lease.terms.as_ref().map_or(0, |terms| terms.ttl_ms);
+            self.lease.free_until = Some(self.now().plus(Micros::from_ms(ttl_ms)));
+        }
+        pausing.unbounded && !self.has_come(self.lease.free_until) && self.commits_alone()
+    }
+
+    /// The ttl that a new session needs in order to continue this primary's lease, or 0 if any will do. The
+    /// log refuses a shorter one where an expiry counts (E2), and the policy's may have been lowered.
+    pub fn least_ttl_ms(&self) -> u64 {
+        let runs = self.leads() && self.local.running && self.book.led == self.book.seen().epoch;
+        if runs && self.commits_alone() { self.lease.ttl_ms } else { 0 }
     }
 
     pub(super) fn pausing(&self) -> Pausing {
@@ -228,7 +238,7 @@ impl Machine {
     }
 
     pub(super) fn next_arm(&mut self, until: Reading) -> Arm {
-        self.lease.armed_until = Some(until);
+        (self.lease.armed_until, self.lease.free_until) = (Some(until), None);
         self.lease.number.0 += 1;
         let epoch = self.book.directive.as_ref().map_or(Epoch::NONE, |it| it.epoch);
         Arm { epoch, number: self.lease.number, until }

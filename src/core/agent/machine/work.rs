@@ -81,10 +81,7 @@ impl Machine {
             if !self.work.is_idle() || !self.has_come(self.work.not_before) {
                 return;
             }
-            let mut world = self.local.world(&self.view, self.now());
-            // K4 would kill the server, and a pause promises not to.
-            world.shut_long &= !self.pausing().is_free();
-            let world = &world;
+            let world = &self.local.world(&self.view, self.now());
             let directed = self.now().since(self.work.directed);
             let step = Choice { book: &self.book, local: &self.local, world, directed }.next();
             let goes_on = matches!(step, Step::Pledge(_) | Step::NoteLead(_) | Step::ConfirmSet(_));

@@ -6,6 +6,7 @@ use super::out;
 use super::row::{RoleLease, ServiceRole};
 use crate::id::{Nonce, ServiceName};
 use crate::mutant::{Mutant, leaves_out};
+use crate::spec::LoweredSync;
 use crate::state::journal::Draft;
 use crate::state::version::EVIDENCE_LEVEL;
 
@@ -22,10 +23,14 @@ impl Case<'_> {
         self.outs?.paused_fencer.filter(|_| self.has_renewed_in_pause())
     }
 
-    /// Whether the primary may acknowledge commits for ever after its standbys have detached, because some of
-    /// its commits skip them and its fencer has no deadline.
+    /// Whether the primary may acknowledge commits for ever after its standbys have detached, because some
+    /// of its commits may skip them and its fencer has no deadline.
     pub(super) fn may_commit_alone_for_ever(&self) -> bool {
-        self.has_unprotected_commits()
+        // Only the agent enforces a strict policy, and only its reports say that no commit skips the
+        // standbys.
+        let is_strict =
+            self.policy.on_lowered_sync == LoweredSync::Strict && self.level >= EVIDENCE_LEVEL;
+        (self.has_unprotected_commits() || is_strict)
             && self.has_renewed_in_pause()
             && !leaves_out(Mutant::UnprotectedPauseAsks)
     }

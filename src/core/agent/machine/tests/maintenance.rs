@@ -65,6 +65,7 @@ fn the_fencer_keeps_its_deadline_until_the_log_has_the_pause() {
 fn a_hold_limit_and_a_hard_rpo_keep_the_deadline_during_a_pause() {
     for policy in [limited, with_hard_rpo] {
         let mut rig = Rig::in_quorum_mode(policy);
+        rig.told.spec.policy.on_coordinator_loss = CoordinatorLoss::Stop;
         rig.play(&[Paused(true), Passes(1_000), CUT, Passes(2 * LIMIT_MS)]);
         assert!(rig.serves(), "the pause suspends the limit");
         assert_eq!(without_agent(&rig), Some(WithoutAgent::KilledAtDeadline));
@@ -74,14 +75,47 @@ fn a_hold_limit_and_a_hard_rpo_keep_the_deadline_during_a_pause() {
 }
 
 #[test]
-fn a_paused_primary_without_coordinators_and_standbys_is_closed_and_not_killed() {
-    for then in [Passes(0), Restarts] {
-        let mut rig = quorum();
-        rig.play(&[Paused(true), Passes(600), CUT, Streams(0, false), then, Passes(60_000)]);
-        assert!(!rig.is_dead && !rig.is_open);
-        rig.play(&[Streams(0, true), Passes(1_000)]);
-        assert!(is_named_primary(&rig));
+fn a_paused_primary_without_coordinators_and_standbys_closes_and_then_gives_way() {
+    let mut rig = quorum();
+    rig.play(&[Paused(true), Passes(600), CUT, Streams(0, false), Passes(10_000)]);
+    assert!(!rig.is_dead && !rig.is_open);
+    rig.play(&[Streams(0, true), Passes(1_000)]);
+    assert!(is_named_primary(&rig));
+    rig.play(&[Streams(0, false), Passes(20_000)]);
+    assert!(
+        rig.is_dead,
+        "an operator may have failed over, and clients must find the new primary (K4)"
+    );
+}
+
+#[test]
+fn a_resume_closes_no_primary_whose_agent_is_about_to_get_its_lease() {
+    let mut rig = Rig::new(false, false);
+    rig.play(&[Paused(true), Passes(600), CUT, Passes(10_000), Paused(false), Passes(1_000)]);
+    assert!(is_named_primary(&rig));
+    rig.play(&[Passes(TTL_MS)]);
+    assert!(!rig.is_open, "no lease has come");
+}
+
+#[test]
+fn an_agent_that_stops_first_completes_a_change_of_the_sync_set() {
+    let mut rig = quorum();
+    rig.play(&[Paused(true), Passes(600), CUT, Restarts]);
+    while !matches!(rig.bench.machine.step(), Some((_, Step::SetNames(_)))) {
+        rig.play(&[Passes(50)]);
     }
+    rig.play(&[Stops]);
+    assert!(!rig.has_exited);
+    rig.play(&[Passes(100)]);
+    assert!(rig.has_exited && rig.bench.machine.local().in_force.is_some());
+}
+
+#[test]
+fn a_new_agent_asks_for_the_ttl_of_the_lease_although_the_policy_has_a_shorter_one() {
+    let mut rig = Rig::new(true, false);
+    rig.told.spec.policy.ttl_ms = TTL_MS - 500;
+    rig.play(&[Paused(true), Passes(600), Restarts]);
+    assert_eq!(rig.bench.machine.least_ttl_ms(), TTL_MS);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use crate::id::Nonce;
 use crate::limits::AGENT_GRACE_MS;
 use crate::mutant::{Mutant, with};
 use crate::role::{FenceKind, OutProof};
-use crate::spec::Mode;
+use crate::spec::{LoweredSync, Mode};
 use crate::state::State;
 use crate::state::version::EVIDENCE_LEVEL;
 
@@ -91,6 +91,19 @@ fn detached_standbys_fence_a_paused_primary_unless_its_commits_skip_them() {
         bench.run(5_000);
         assert_eq!(bench.operation().out, out, "{:#?}", bench.lines);
     }
+}
+
+#[test]
+fn under_a_strict_policy_detached_standbys_do_not_fence_a_paused_primary() {
+    let mut bench = Bench::paused(Mode::Quorum, EVIDENCE_LEVEL);
+    let mut strict = spec(Mode::Quorum);
+    strict.policy.on_lowered_sync = LoweredSync::Strict;
+    bench.put(strict);
+    bench.cut(&["a"], true, 0);
+    bench.open_fence(FenceKind::Failover { verdict: "by hand".into(), to: None });
+    bench.run(60_000);
+    assert_eq!(bench.holder(), "a");
+    assert!(bench.asked().question.to_string().contains("its fencer has no deadline"));
 }
 
 #[test]
