@@ -28,6 +28,7 @@ use tokio::task::JoinHandle;
 
 use crate::api::{ConsensusError, ConsensusStatus, Sink, Transport};
 use crate::config::{ConsensusConfig, RunMode, StartError};
+use crate::elections::{self, Elections};
 use crate::followers::Followers;
 use crate::held::Held;
 use crate::log_store::LogStore;
@@ -228,8 +229,11 @@ impl Consensus {
         let held_at_start = log.opened_with(machine.last);
         let shared = machine.shared.clone();
         let followers = Arc::new(Followers::default());
+        let elections =
+            Arc::new(Elections::new(Duration::from_millis(config.timing.election_max_ms)));
         let links = Links {
             transport,
+            elections: elections.clone(),
             followers: followers.clone(),
             stall: Duration::from_millis(2 * config.timing.election_max_ms),
             snapshot_timeout: config.snapshot_timeout,
@@ -257,9 +261,10 @@ impl Consensus {
         });
         status::publish(&inner, &status_tx);
         let origin = origin(inner.config.mode);
-        let upkeep = futures::future::join(
+        let upkeep = futures::future::join3(
             status::run(Arc::downgrade(&inner), status_tx, origin),
             compaction::run(Arc::downgrade(&inner), origin),
+            elections::follow(elections, &inner.raft),
         );
         let tasks = vec![
             Rt::spawn(upkeep.map(drop)),

@@ -21,6 +21,7 @@ pub mod api;
 mod compaction;
 mod config;
 mod consensus;
+mod elections;
 mod followers;
 pub mod held;
 mod log_store;

@@ -28,6 +28,7 @@ use tokio::time::Instant;
 
 use crate::api::{Member, RpcKind, Transport, TransportError};
 use crate::config::ConsensusConfig;
+use crate::elections::Elections;
 use crate::followers::{Followers, Sent};
 use crate::machine::SnapshotData;
 use crate::types::{Snapshot, Types, Vote};
@@ -43,6 +44,7 @@ const COMMIT_HOLD: Duration = Duration::from_millis(1);
 pub(crate) struct Links {
     pub transport: Arc<dyn Transport>,
     pub followers: Arc<Followers>,
+    pub elections: Arc<Elections>,
     /// A stream on which a request is unanswered for this long is given up.
     pub stall: Duration,
     pub snapshot_timeout: Duration,
@@ -53,6 +55,7 @@ impl Links {
         Link {
             transport: self.transport.clone(),
             followers: self.followers.clone(),
+            elections: self.elections.clone(),
             to: NodeId(target),
             member: member.clone(),
             streams,
@@ -78,6 +81,7 @@ impl RaftNetworkFactory<Types> for Links {
 pub(crate) struct Link {
     transport: Arc<dyn Transport>,
     followers: Arc<Followers>,
+    elections: Arc<Elections>,
     to: NodeId,
     member: Member,
     /// Whether appends go over a stream; heartbeats do not.
@@ -109,6 +113,19 @@ impl Link {
             .map_err(|_| unreachable(format!("{kind}: no answer within {ttl:?}")))?
             .map_err(unreachable)?;
         wire::decode(&answer).map_err(unreachable)
+    }
+
+    /// Asks for a vote or a pre-vote. openraft counts an answer that comes after `usual` too.
+    async fn ask_for_vote(
+        &self,
+        kind: RpcKind,
+        request: VoteRequest<Types>,
+        usual: Duration,
+    ) -> Rpc<VoteResponse<Types>> {
+        let (began, ttl) = (Instant::now(), self.elections.vote_timeout(self.to, usual));
+        let answer = self.call(kind, &wire::VoteRequest::from(request), ttl).await;
+        self.elections.vote_ended(self.to, usual, began.elapsed());
+        answer
     }
 }
 
@@ -284,7 +301,7 @@ impl RaftNetworkV2<Types> for Link {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Rpc<VoteResponse<Types>> {
-        self.call(RpcKind::Vote, &wire::VoteRequest::from(rpc), option.hard_ttl()).await
+        self.ask_for_vote(RpcKind::Vote, rpc, option.hard_ttl()).await
     }
 
     async fn pre_vote(
@@ -292,7 +309,10 @@ impl RaftNetworkV2<Types> for Link {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Rpc<VoteResponse<Types>> {
-        self.call(RpcKind::PreVote, &wire::VoteRequest::from(rpc), option.hard_ttl()).await
+        if !self.elections.may_campaign() {
+            return Err(unreachable("the last elections have failed, so this one gets more time"));
+        }
+        self.ask_for_vote(RpcKind::PreVote, rpc, option.hard_ttl()).await
     }
 
     async fn full_snapshot(

@@ -264,3 +264,29 @@ async fn a_reply_says_at_which_revision_it_took_effect() {
     assert_eq!(second, first.next());
     assert_eq!(cluster.node(1).state().read().revision(), second);
 }
+
+/// Restarts a cluster on disks whose flushes take `tune`'s time, with `latency` for each message.
+async fn elects_within_patience(tune: fn(&mut ConsensusConfig), latency: Duration) {
+    let mut cluster = Cluster::of(3, plain).await;
+    cluster.converge(cluster.write("before").await).await;
+    (1..=3).for_each(|id| cluster.slow_down(id, latency));
+    (1..=3).for_each(|id| cluster.crash(id, id));
+    cluster.tune = tune;
+    for id in 1..=3 {
+        cluster.start(id).await;
+    }
+    until("a leader", || (1..=3).any(|id| cluster.status(id).is_leader)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_is_elected_although_each_flush_outlasts_the_election_timeout() {
+    let slow = |config: &mut ConsensusConfig| {
+        config.mode = crate::RunMode::Inline { flush_min_us: 400_000, flush_max_us: 500_000 };
+    };
+    elects_within_patience(slow, Duration::from_millis(1)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_is_elected_although_each_round_trip_outlasts_the_election_timeout() {
+    elects_within_patience(plain, Duration::from_millis(200)).await;
+}
