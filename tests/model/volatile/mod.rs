@@ -36,8 +36,8 @@ pub const BOUND: &str = "S7 a promotion loses no more than its grant has shown";
 pub const LOSSLESS: &str = "a switchover loses nothing";
 /// The approval must be one for an empty candidate.
 pub const NO_WIPE: &str = "a server that started empty wipes no data without an approval";
-/// The fence of a promoted server is exempt, because S1 goes first. So is the kill of a switchover if a
-/// standby has crashed after the sync.
+/// The fence of a server that was told to promote is exempt, because S1 goes first. So is the kill of a
+/// switchover if a standby has crashed after the sync.
 pub const LAST_COPY: &str = "Regent does not kill the last copy of a write";
 /// The ranking of candidates relies on this, because it compares epochs first.
 pub const RANKED: &str = "a position in an epoch has all data that the epoch began with";

@@ -41,6 +41,12 @@ pub enum Rule {
     SparesStandby,
     /// N9: a fence spares a holder that has not called `promote`. It kills each holder.
     SparesCandidate,
+    /// N9: only the call counts. A fence kills each holder that has noted its grant.
+    SparesNoted,
+    /// N9: a fence kills a holder that has called `promote`. It spares one that still looks like a standby.
+    KillsCalled,
+    /// N10: the deadline also kills the last copy. It spares a primary whose data no other server has.
+    LastCopyDies,
     /// N10: the deadline is armed before `promote`. A lapse kills nothing.
     Armed,
     /// N10: only the fencer proves a stop. The driver closes the server, and a late call opens it.
@@ -55,7 +61,7 @@ pub enum Rule {
 
 impl Rule {
     /// Every rule, with the invariant that breaks without it.
-    pub const ALL: [(Self, &'static str); 23] = [
+    pub const ALL: [(Self, &'static str); 26] = [
         (Self::StartsClosed, NO_WIPE),
         (Self::PromotesOnce, BOUND),
         (Self::AtLeast, NO_WIPE),
@@ -74,6 +80,9 @@ impl Rule {
         (Self::AllEmptyAsks, NO_WIPE),
         (Self::SparesStandby, LAST_COPY),
         (Self::SparesCandidate, LAST_COPY),
+        (Self::SparesNoted, LAST_COPY),
+        (Self::KillsCalled, ONE_WRITER),
+        (Self::LastCopyDies, ONE_WRITER),
         (Self::Armed, ONE_WRITER),
         (Self::FencerProves, ONE_WRITER),
         (Self::ClosesFirst, LOSSLESS),

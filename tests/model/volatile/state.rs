@@ -63,6 +63,8 @@ pub(super) struct Server {
     /// For mutants only: the position before a wipe, and the epoch in the agent's notebook.
     pub stale: Option<Position>,
     pub noted: Option<u8>,
+    /// For mutants only: a call of `promote` has outlived its fence.
+    pub has_late_call: bool,
 }
 
 /// The record of a promotion.
@@ -75,13 +77,25 @@ pub(super) struct History {
     pub began_with: Writes,
 }
 
+/// How far the holder's agent has come before the promotion takes effect.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) enum Stage {
+    #[default]
+    Granted,
+    /// The grant is in the notebook.
+    Noted,
+    /// The deadline is armed, and the call of `promote` is on its way.
+    Called,
+}
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Grant {
+    pub stage: Stage,
     pub at_least: Position,
     /// The most writes that may be lost. `None` is an unknown loss.
     pub shown: Option<u8>,
     pub is_planned: bool,
-    /// The agent has armed the deadline, and has called `promote`.
+    /// The promotion has taken effect.
     pub is_spent: bool,
     /// The report of the promotion is on its way. It outlives the server.
     pub report: Option<History>,
@@ -172,13 +186,20 @@ impl State {
         }
     }
 
+    /// Whether the end of a server would destroy the last copy of a write.
+    pub(super) fn has_last_copy(&self, at: usize) -> bool {
+        let mut after = *self;
+        after.end(at);
+        let left =
+            after.servers.iter().fold(0, |all, it| all | it.data.writes | it.snapshot.writes);
+        self.servers[at].data.writes & self.kept & !left != 0
+    }
+
     /// Ends a server by Regent's own choice.
     pub(super) fn kill(&mut self, at: usize) {
-        let had = self.servers[at].data.writes & self.kept;
-        self.end(at);
-        let left = self.servers.iter().fold(0, |all, it| all | it.data.writes | it.snapshot.writes);
-        if had & !left != 0 {
+        if self.has_last_copy(at) {
             self.event = Some(Event::LastCopyKilled);
         }
+        self.end(at);
     }
 }

@@ -1,6 +1,6 @@
 //! The steps of agents, fencers and servers.
 
-use super::state::{Data, Event, Fence, History, INITIAL, Image, Resignation, Run, State};
+use super::state::{Data, Event, Fence, History, INITIAL, Image, Resignation, Run, Stage, State};
 use super::{Rule, Volatile};
 
 /// A step. The numbers are instances.
@@ -26,8 +26,14 @@ pub enum Action {
     Pledge(usize),
     /// A renewal carries a watermark.
     Renew,
-    /// The holder confirms its grant, arms the deadline and promotes.
+    /// The holder confirms its grant, and notes it.
+    Note,
+    /// The holder arms the deadline, and calls `promote`.
+    Call,
+    /// That call takes effect.
     Promote,
+    /// A call takes effect after its fence.
+    PromoteLate(usize),
     /// The log records the promotion.
     Record,
     /// A primary opens.
@@ -79,7 +85,11 @@ impl Volatile {
             && (!state.grant.is_spent || !self.has(Rule::PromotesOnce))
             && (position >= state.grant.at_least || !checks)
         {
-            actions.push(Action::Promote);
+            actions.push(match state.grant.stage {
+                Stage::Granted => Action::Note,
+                Stage::Noted => Action::Call,
+                Stage::Called => Action::Promote,
+            });
         }
         if !is_primary || !state.fence.is_some_and(|it| it.is_planned) {
             return;
@@ -114,6 +124,9 @@ impl Volatile {
             }
             Run::Open if state.clock < self.bounds.writes => actions.push(Action::Write(at)),
             Run::Open => {}
+        }
+        if server.has_late_call {
+            actions.push(Action::PromoteLate(at));
         }
         if state.crashes < self.bounds.crashes {
             actions.push(Action::Crash(at));
@@ -167,7 +180,12 @@ impl Volatile {
                 state.fence.as_mut().expect("a pledge needs a fence").receipts[at] = Some(held);
             }
             Action::Renew => state.mark = (position(state, holder), state.clock),
+            Action::Note => state.grant.stage = Stage::Noted,
+            Action::Call => state.grant.stage = Stage::Called,
             Action::Promote => self.promote(state),
+            Action::PromoteLate(at) => {
+                (state.servers[at].run, state.servers[at].has_late_call) = (Run::Closed, false)
+            }
             Action::Record => state.record(),
             Action::Admit(at) => state.servers[at].run = Run::Open,
             Action::OpenFailover => state.fence = Some(Fence::default()),
@@ -259,7 +277,7 @@ impl Volatile {
             server.data.history = state.epoch;
         }
         let Data { history: name, writes: began_with } = server.data;
-        state.grant.is_spent = true;
+        (state.grant.is_spent, state.grant.stage) = (true, Stage::Granted);
         state.grant.report = Some(History { name, fork, began_with });
         let lost = (state.kept & !began_with).count_ones() as u8;
         if state.grant.is_planned && lost > 0 {
@@ -269,13 +287,21 @@ impl Volatile {
         }
     }
 
-    /// The deadline guards only the process that was promoted. Any other one is a closed standby (N1).
+    /// The deadline guards only the process that was told to promote. Any other one is a closed standby (N1).
     fn fence_holder(self, state: &mut State, by: Action) {
-        let at = state.holder;
+        let (at, stage) = (state.holder, state.grant.stage);
         match (state.servers[at].run, by) {
+            (Run::Standby, _) if stage == Stage::Called => match self.has(Rule::KillsCalled) {
+                true => state.end(at),
+                false => state.servers[at].has_late_call = true,
+            },
+            (Run::Standby, _) if stage == Stage::Noted && !self.has(Rule::SparesNoted) => {
+                state.kill(at)
+            }
             (Run::Standby, _) if !self.has(Rule::SparesCandidate) => state.kill(at),
             (Run::Standby | Run::Down, _) => {}
             (_, Action::Lapse) if !self.has(Rule::Armed) => {}
+            (_, Action::Lapse) if !self.has(Rule::LastCopyDies) && state.has_last_copy(at) => {}
             (_, Action::Stop) if !self.has(Rule::FencerProves) => {
                 state.servers[at].run = Run::Closed
             }
