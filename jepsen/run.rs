@@ -176,7 +176,7 @@ fn with_clients(
     hits: &mut Vec<Hit>,
 ) -> Result {
     let load = Load::start(stage).doing("start the clients")?;
-    run.floors = floors(&stage.plan, &load);
+    (run.floors, run.ceilings) = (floors(&stage.plan, &load), stage.plan.ceilings);
     let rounds =
         stage.recover(&load).doing("see a healthy lab before the first fault").and_then(|()| {
             if !quiet::wait_for_rates(stage, run)? && setup.must_count {

@@ -43,7 +43,7 @@ fn apply(strike: &Strike, fault: &Fault) -> Result<String> {
         Fault::NewAuthority => certificate::rotate(strike),
         Fault::NoDescriptors => scarcity::descriptors(strike),
         Fault::NoMemory => scarcity::memory(strike),
-        Fault::BusyProcessors => scarcity::processors(strike),
+        Fault::BusyProcessors { count } => scarcity::processors(strike, *count),
         Fault::Resolver { answers } => dns::spoil(strike, *answers),
         Fault::MoveLeader => membership::move_leader(strike),
         Fault::Replace => membership::replace(strike),

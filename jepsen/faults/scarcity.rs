@@ -10,6 +10,7 @@ use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 use super::Strike;
 use super::strike::counted;
 use crate::error::{Doing as _, Result, fail};
+use crate::interrupt;
 use crate::plan::Part;
 
 /// Threads that spin, for each processor.
@@ -81,12 +82,14 @@ pub fn memory(strike: &Strike) -> Result<String> {
     )
 }
 
-pub fn processors(strike: &Strike) -> Result<String> {
-    let count = SPINNERS * std::thread::available_parallelism()?.get();
+/// The kernel schedules each thread as it would a busy process, and no thread can outlive the suite.
+pub fn processors(strike: &Strike, count: usize) -> Result<String> {
+    let usual = SPINNERS * std::thread::available_parallelism()?.get();
+    let count = if count == 0 { usual } else { count };
     strike.begin();
     let spin = || {
         let began = Instant::now();
-        while began.elapsed() < strike.lasts {
+        while began.elapsed() < strike.lasts && !interrupt::has_come() {
             std::hint::spin_loop();
         }
         let used = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);

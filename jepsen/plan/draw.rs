@@ -250,7 +250,7 @@ impl Draw<'_> {
             Family::Scarcity => vec![
                 (&SERVERS, Fault::NoDescriptors),
                 (&SERVERS, Fault::NoMemory),
-                (&[Role::Client], Fault::BusyProcessors),
+                (&[Role::Client], Fault::BusyProcessors { count: 0 }),
             ],
             Family::Dns => {
                 let answers =

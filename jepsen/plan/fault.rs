@@ -137,7 +137,11 @@ pub enum Fault {
     NewAuthority,
     NoDescriptors,
     NoMemory,
-    BusyProcessors,
+    BusyProcessors {
+        /// The number of threads that spin; 0: three for each CPU.
+        #[serde(default)]
+        count: usize,
+    },
     Resolver {
         answers: Answers,
     },
@@ -243,7 +247,7 @@ impl Fault {
             | Self::FlipBit => Family::Disk,
             Self::ClockRate { .. } | Self::ClockJump { .. } => Family::Clock,
             Self::Certificate { .. } | Self::NewAuthority => Family::Certificate,
-            Self::NoDescriptors | Self::NoMemory | Self::BusyProcessors => Family::Scarcity,
+            Self::NoDescriptors | Self::NoMemory | Self::BusyProcessors { .. } => Family::Scarcity,
             Self::Resolver { .. } => Family::Dns,
             Self::MoveLeader | Self::Replace => Family::Membership,
             Self::Upgrade { .. } => Family::Upgrade,

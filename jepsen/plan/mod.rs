@@ -11,8 +11,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use regent_checkers::Workload;
-use regent_report::Floors;
 use regent_report::records::{self, FORMAT};
+use regent_report::{Ceilings, Floors};
 use serde::{Deserialize, Serialize};
 
 pub use draw::{Wish, draw};
@@ -58,6 +58,8 @@ pub struct Plan {
     /// No round begins after so many seconds of faults, once the floors are met. 0: all rounds run.
     pub seconds: u64,
     pub floors: Floors,
+    #[serde(skip_serializing_if = "Ceilings::is_empty")]
+    pub ceilings: Ceilings,
     pub rounds: Vec<Vec<Act>>,
 }
 
@@ -136,6 +138,7 @@ impl Default for Plan {
             without: BTreeSet::new(),
             seconds: 0,
             floors: Floors::default(),
+            ceilings: Ceilings::default(),
             rounds: Vec::new(),
         }
     }

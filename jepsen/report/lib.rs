@@ -6,6 +6,7 @@
 //! - [`page`]: `report.html`. [`series`] and [`results`]: published runs. `store`: their files.
 //! - [`releases`]: the names of their sources. [`evidence`]: their tables in the manual.
 
+mod ceilings;
 pub mod evidence;
 mod floors;
 pub mod life;
@@ -19,5 +20,5 @@ mod tables;
 pub mod timeline;
 pub mod verdict;
 
-pub use records::{FileError, Floors, Hit, Run, Sighting};
+pub use records::{Ceilings, FileError, Floors, Hit, Run, Sighting};
 pub use verdict::{Outcome, Verdict, judge};

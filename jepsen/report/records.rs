@@ -43,6 +43,9 @@ pub struct Run {
     pub ended_ns: u64,
     /// What it must reach to count.
     pub floors: Floors,
+    /// What its faults may cost at most.
+    #[serde(skip_serializing_if = "Ceilings::is_empty")]
+    pub ceilings: Ceilings,
     /// Promises that are broken outside of histories: the cluster did not recover in time.
     pub findings: Vec<Finding>,
     /// Why it proves too little.
@@ -96,6 +99,25 @@ pub struct Floors {
     /// The ways of clients that must have an acknowledged transaction after the last role change.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub paths: BTreeSet<String>,
+}
+
+/// A run above one of these is a violation. By default there is none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Ceilings {
+    /// Grants after the first one of each service, including those under which nothing was written.
+    pub role_changes: Option<u64>,
+    /// No grant may allow a loss, so the checker of `append` excuses no missing row.
+    pub no_loss: bool,
+    /// Each path of the clients must acknowledge a write this soon after the end of the last fault.
+    pub writes_within_ms: Option<u64>,
+}
+
+impl Ceilings {
+    /// Whether it limits nothing.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// One fault.

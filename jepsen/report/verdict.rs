@@ -8,7 +8,7 @@ use regent_checkers::{Check, Finding, Workload};
 use serde::{Deserialize, Serialize};
 
 use crate::records::{self, FileError, Files, Run};
-use crate::{floors, page};
+use crate::{ceilings, floors, page};
 
 /// The file of the verdict.
 pub const VERDICT: &str = "verdict.json";
@@ -174,7 +174,11 @@ pub fn judge_with(
     html: impl FnOnce(&Files, &Verdict) -> String,
 ) -> Result<Verdict, FileError> {
     let checks = regent_checkers::check_dir(dir)?;
-    let files = Files::read(dir)?;
+    let mut files = Files::read(dir)?;
+    if !files.run.ceilings.is_empty() {
+        let exceeded = ceilings::exceeded(&files, &records::read(&dir.join(records::PROMISES))?);
+        files.run.findings.extend(exceeded);
+    }
     let verdict = Verdict::of(&files, checks);
     records::write(&dir.join(VERDICT), &verdict)?;
     let path = dir.join(PAGE);
