@@ -316,6 +316,12 @@ pub enum Mutant {
     EmptyAsks,
     /// N9: a fence kills a candidate that was never told to promote.
     SparesCandidate,
+    /// N9: a candidate that has noted its grant counts as told to promote, although no call was sent.
+    SparesUntold,
+    /// N9: a candidate is spared although its driver was told to promote it.
+    KillsTold,
+    /// H11: a primary that still runs is fenced before the approval request.
+    RunningPrimaryAsks,
     /// N12: the loss bound excuses the candidate of a switchover.
     SwitchoverHoldsEnd,
     /// N13: a program starts before a renewal has confirmed its grant.

@@ -29,6 +29,9 @@ use crate::step_error::{StepError, failed};
 
 /// The time for a call that a fence may have to wait for.
 const SOON: Duration = Duration::from_millis(1_500);
+/// After failed promotions the next one gets up to 2³ times as long, so that a slow host does not cost one
+/// candidate after the other. The deadline still ends a call that a fence waits for.
+const MAX_DOUBLINGS: u32 = 3;
 /// The time for a call that may create or save the data.
 const SLOW: Duration = Duration::from_secs(600);
 /// The time for the start of the driver, and for applying what a standby has received.
@@ -54,6 +57,11 @@ struct Known {
     epoch: Epoch,
     upstream: Option<String>,
     leads: bool,
+}
+
+/// The time for each call between a grant and the opening to clients.
+fn promotion_timeout(failed_grant_count: u32) -> Duration {
+    SOON * (1 << failed_grant_count.min(MAX_DOUBLINGS))
 }
 
 fn beside(dir: &Path, suffix: &str) -> PathBuf {
@@ -162,6 +170,7 @@ impl Known {
 impl Driven {
     async fn take(&self, job: &Job, known: &Known) -> Result<Done, StepError> {
         let Self { driver, process, .. } = self;
+        let within = promotion_timeout(job.input.failed_grant_count);
         match &job.step {
             Step::StartStandby(_) => {
                 let start = driver.prepare(SLOW).await.map_err(failed("prepare"))?;
@@ -173,16 +182,17 @@ impl Driven {
                 Ok(Done::Detached(Some(known.position(&seen, State::Standby)?)))
             }
             Step::Follow(name) => self.follow(known).await.map(|()| Done::Follows(name.clone())),
-            Step::Promote(_) => self.promote(job, known).await,
+            Step::Promote(_) => self.promote(job, known, within).await,
             // N9: the closing can end the driver's own session. A fence spares a candidate that fails here,
             // and kills one that fails in its promotion.
             Step::ShutReaders => {
-                driver.admit(false, SOON).await.map_err(failed("admit"))?;
-                known.position(&self.observe().await?, State::Standby).map(|_| Done::Closed)
+                driver.admit(false, within).await.map_err(failed("admit"))?;
+                let seen = driver.observe(within).await.map_err(failed("observe"))?;
+                known.position(&seen, State::Standby).map(|_| Done::Closed)
             }
             Step::Open | Step::Close => {
                 let opens = job.step == Step::Open;
-                match driver.admit(opens, SOON).await {
+                match driver.admit(opens, if opens && known.leads { within } else { SOON }).await {
                     Ok(()) => Ok(if opens { Done::Opened(Vec::new()) } else { Done::Closed }),
                     Err(error) if opens && known.leads => self.kill_if_lost("admit", error).await,
                     Err(error) => Err(failed("admit")(error)),
@@ -229,19 +239,32 @@ impl Driven {
         Ok(())
     }
 
-    /// N3: the driver checks the position once more, in the call that promotes.
-    async fn promote(&self, job: &Job, known: &Known) -> Result<Done, StepError> {
-        let (doing, guard, seen) = ("promote", &self.process.guard, self.observe().await?);
+    /// N3: looks at the candidate, which must still have the position of its grant.
+    async fn check_candidate(
+        &self,
+        known: &Known,
+        within: Duration,
+    ) -> Result<Observed, StepError> {
+        let seen = self.driver.observe(within).await.map_err(failed("observe"))?;
         let own = known.position(&seen, State::Standby)?;
         if !known.lineage.of(known.epoch).is_some_and(|it| own.covers(&it.base)) {
-            return Err(StepError {
-                doing,
-                why: "the server has lost data since its receipt".to_owned(),
-            });
+            let why = "the server has lost data since its receipt".to_owned();
+            return Err(StepError { doing: "promote", why });
         }
+        Ok(seen)
+    }
+
+    /// N3: the driver checks the position once more, in the call that promotes.
+    async fn promote(&self, job: &Job, known: &Known, within: Duration) -> Result<Done, StepError> {
+        let (doing, guard) = ("promote", &self.process.guard);
+        let checked = self.check_candidate(known, within).await;
+        let (seen, arm) = match checked.and_then(|seen| Ok((seen, guard.fits(doing, job.arm)?))) {
+            Ok(ready) => ready,
+            Err(error) => return Ok(Done::PromotionNotSent(error.to_string())),
+        };
         self.redundancy.set_resigned(None);
-        guard.arm(guard.fits(doing, job.arm)?).await.map_err(failed(doing))?;
-        match self.driver.promote(seen.position.as_ref(), SOON).await {
+        guard.arm(arm).await.map_err(failed(doing))?;
+        match self.driver.promote(seen.position.as_ref(), within).await {
             Ok(place) => {
                 tracing::info!(
                     history = place.history,

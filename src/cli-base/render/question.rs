@@ -240,6 +240,11 @@ pub fn plain_answers(asked: &v1::Approval) -> Option<[&'static str; 3]> {
             "the service waits for its old primary",
             "the request stays open until the primary is back",
         ],
+        Some("ask_to_stop_primary") => [
+            "the primary is killed, and the failover runs",
+            "the primary keeps running, even if it stays stalled",
+            "the primary keeps running; its recovery ends the request",
+        ],
         _ if is_frozen => [
             "the failover runs as without the freeze, within loss_bound",
             "the service waits for its old primary, after the freeze too",

@@ -78,6 +78,9 @@ pub enum Done {
     Blocked(String),
     /// Recovery is over, and this timeline has begun.
     Promoted(u32),
+    /// A promotion has failed with this error before the deadline was armed or the driver was told to promote
+    /// (N9). The machine treats it as a failed step.
+    PromotionNotSent(String),
     /// The first transaction of this epoch has returned.
     Wrote(Epoch),
     /// The gates of the partitions are set for this epoch.
@@ -130,6 +133,7 @@ impl Local {
             Done::HasNames(set, text) => self.has_names(set, text),
             Done::Blocked(text) => (self.blocked, self.names_text) = (true, text),
             Done::Promoted(timeline) => self.promoted(timeline),
+            Done::PromotionNotSent(why) => self.problem = why,
             Done::Wrote(epoch) => self.wrote(epoch),
             Done::Gated(epoch) => self.gated = epoch,
             Done::Opened(refused) => self.opened(refused),

@@ -24,6 +24,31 @@ pub(super) struct Choice<'a> {
     pub world: &'a World,
     /// The age of the directive.
     pub directed: Micros,
+    pub promotions: PromoteCalls,
+}
+
+/// N9: the calls of `promote` that this start of the agent may have sent under the grant that it has noted.
+/// An agent that restarts forgets them, and then assumes that one was sent.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct PromoteCalls {
+    noted: Epoch,
+    count: u32,
+}
+
+impl PromoteCalls {
+    /// The agent notes `epoch` in its notebook, which it does before the first call.
+    pub fn none_in(epoch: Epoch) -> Self {
+        Self { noted: epoch, count: 0 }
+    }
+
+    /// A promotion begins. It counts as sent until its step says otherwise.
+    pub fn begun(&mut self) {
+        self.count += 1;
+    }
+
+    pub fn not_sent(&mut self) {
+        self.count = self.count.saturating_sub(1);
+    }
 }
 
 impl Choice<'_> {
@@ -163,19 +188,14 @@ impl Choice<'_> {
                 let position = world.position.filter(|_| resigns || !has_data);
                 Step::Pledge(Pledge { fence, proof, position, is_proven: world.proven })
             }
-            // N9: this server was never told to promote.
-            (None, Run::Standby)
-                if has_data
-                    && self.book.led < self.book.seen().epoch
-                    && !leaves_out(Mutant::SparesCandidate) =>
-            {
-                Step::Pledge(Pledge {
-                    fence,
-                    proof: Proof::Stopped,
-                    position: None,
-                    is_proven: true,
-                })
-            }
+            // N9. A new agent has not seen the server yet, and gives its receipt after the first look.
+            (None, Run::Starting) if has_data && self.was_never_told() => Step::Rest,
+            (None, Run::Standby) if has_data && self.was_never_told() => Step::Pledge(Pledge {
+                fence,
+                proof: Proof::Stopped,
+                position: None,
+                is_proven: true,
+            }),
             (None, Run::Primary) if in_order => Step::ShutDown,
             (None, _) | (_, Run::Primary) => Step::Kill,
             (Some(it), _)
@@ -186,6 +206,16 @@ impl Choice<'_> {
             // N4.
             (stopped, _) => self.recruit(fence, stopped),
         }
+    }
+
+    /// N9: whether the server was never told to promote under the present grant. A call that was sent can
+    /// take effect at any later time, even if it has failed, so only a kill proves the end of that server.
+    fn was_never_told(&self) -> bool {
+        let (epoch, calls) = (self.book.seen().epoch, self.promotions);
+        let is_unsent = calls.noted == epoch
+            && (calls.count == 0 || leaves_out(Mutant::KillsTold))
+            && !leaves_out(Mutant::SparesUntold);
+        (self.book.led < epoch || is_unsent) && !leaves_out(Mutant::SparesCandidate)
     }
 
     /// The next step until the log has this receipt.

@@ -13,6 +13,7 @@
 //! - [`step`]: the next step. Level-triggered: whatever happened before, the same world gives the
 //!   same step, so that a crash between two steps costs nothing but time.
 //! - `engines`: the next step of a program, and of a database behind a driver (N).
+//! - `backoff`: longer timeouts and later kills after repeated failovers.
 //! - `starved`: when a standby without a stream is stopped and compared.
 //! - [`pause`]: how the fencer loses its deadline under a pause, and gets it back (E5).
 //! - [`reports`]: what renewals say of it, and which of that is known to be in the log (C4).
@@ -26,6 +27,7 @@
 //! - [`terms`]: the part of an instruction that this right depends on. [`hold_record`]: how it survives a
 //!   restart (K10).
 
+mod backoff;
 pub mod calm;
 pub mod conditions;
 pub mod deeds;

@@ -298,6 +298,9 @@ pub enum RoleCommand {
         seen: Epoch,
         #[n(5)]
         reason: Reason,
+        /// Why the loss needs approval although the primary still runs (H11). `None`: only the policy asks.
+        #[n(6)]
+        excess: Option<Reason>,
     },
     /// A step of the takeover from an outside primary (O).
     #[n(28)]
@@ -388,6 +391,7 @@ impl RoleCommand {
             Self::AskPeople { question, .. } if question.overrides.contains(&Override::Policy) => {
                 RECOVERY_LEVEL
             }
+            Self::AskFirst { excess: Some(_), .. } => EVIDENCE_LEVEL,
             Self::AskFirst { .. } | Self::TakeOver { .. } => RECOVERY_LEVEL,
             Self::PlanFailover { .. }
             | Self::LapseHold { .. }

@@ -143,7 +143,10 @@ impl Mutant {
     ];
 
     /// The rules that the core's tests of other engines notice (`decide/roles/tests/engines/mutants.rs`).
-    pub const OF_OTHER_ENGINES: [Self; 13] = [
+    pub const OF_OTHER_ENGINES: [Self; 16] = [
+        Self::RunningPrimaryAsks,
+        Self::SparesUntold,
+        Self::KillsTold,
         Self::ProgramConfirmed,
         Self::BetterCandidateReplaces,
         Self::ChangedDataReplaces,

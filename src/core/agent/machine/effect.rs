@@ -116,6 +116,8 @@ pub struct StepInput {
     pub stream_names: StreamNames,
     /// So many steps in a row have failed.
     pub failure_count: u32,
+    /// So many grants in a row, to any instance, have ended without a recorded promotion.
+    pub failed_grant_count: u32,
     /// The last server ended by itself.
     pub has_died: bool,
     /// A restart needs a session at the upstream: for its turn, or for the start that follows.

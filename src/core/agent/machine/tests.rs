@@ -1,6 +1,7 @@
 //! The machine on a bench: the test plays nodes, fencer, disk and server.
 #![allow(clippy::unwrap_used)]
 
+mod backoff;
 mod maintenance;
 pub(crate) mod promises;
 mod rig;

@@ -3,7 +3,8 @@
 use super::notes::Purpose;
 use super::{Effect, Job, Machine, Notice, StepId, StepInput, TRY_AGAIN, Topic};
 use crate::agent::Done;
-use crate::agent::engines::Choice;
+use crate::agent::backoff::Backoff;
+use crate::agent::engines::{Choice, PromoteCalls};
 use crate::agent::messages::Ask;
 use crate::agent::streams::StreamNames;
 use crate::agent::{Aim, Found, SILENT_MS, Step};
@@ -40,6 +41,8 @@ pub(super) struct Work {
     inspects: bool,
     /// The last step is a promotion that has not succeeded so far.
     pub may_be_promoted: bool,
+    promotions: PromoteCalls,
+    backoff: Backoff,
     /// Failures in a row of the step that is tried.
     pub failure_count: u32,
     /// Servers in a row that ended by themselves before they answered.
@@ -81,14 +84,23 @@ impl Machine {
             if !self.work.is_idle() || !self.has_come(self.work.not_before) {
                 return;
             }
-            let world = &self.local.world(&self.view, self.now());
-            let directed = self.now().since(self.work.directed);
-            let step = Choice { book: &self.book, local: &self.local, world, directed }.next();
+            let step = self.choose_step();
             let goes_on = matches!(step, Step::Pledge(_) | Step::NoteLead(_) | Step::ConfirmSet(_));
             self.take_step(step);
             if !goes_on || self.is_storing() {
                 return;
             }
+        }
+    }
+
+    fn choose_step(&mut self) -> Step {
+        let (book, local, now) = (&self.book, &self.local, self.now());
+        let (world, directed) = (&local.world(&self.view, now), now.since(self.work.directed));
+        let step = Choice { book, local, world, directed, promotions: self.work.promotions }.next();
+        self.work.backoff.observe(book.seen().epoch, world, now);
+        match book.directive.as_ref().filter(|_| local.engine == Engine::Postgres) {
+            Some(directive) => self.work.backoff.adjust(step, (directive, directed), world, now),
+            None => step,
         }
     }
 
@@ -123,7 +135,10 @@ impl Machine {
                 self.change(Purpose::Pledge(step), |book| _ = book.pledge(pledge));
             }
             Step::SendReceipt => self.send_receipt(),
-            Step::NoteLead(epoch) => self.change(Purpose::Lead, |book| book.led = epoch),
+            Step::NoteLead(epoch) => {
+                self.work.promotions = PromoteCalls::none_in(epoch);
+                self.change(Purpose::Lead, |book| book.led = epoch);
+            }
             // The next step sets the same names again, and returns when they are in force.
             Step::ConfirmSet(set) => _ = self.local.names.take_if(|names| *names == set),
             Step::ReportCovered(set) => {
@@ -173,6 +188,7 @@ impl Machine {
             lowered: self.local.wanted(&self.view),
             stream_names: self.work.stream_names.clone(),
             failure_count: self.work.failure_count,
+            failed_grant_count: self.work.backoff.failed_grant_count(),
             has_died: self.work.has_died,
             needs_upstream: !has_permit || self.local.diverged != Some(false),
             starts_fail: self.work.failed_start_count >= TOO_MANY_STARTS,
@@ -184,6 +200,9 @@ impl Machine {
         work.has_stopped =
             matches!(step, Step::Restart(_) | Step::RestartPrimary) || stopped_for.is_some();
         work.may_be_promoted = matches!(step, Step::Promote(_));
+        if work.may_be_promoted {
+            work.promotions.begun();
+        }
         work.has_died &= !matches!(step, Step::StartStandby(_));
         work.last.0 += 1;
         let id = work.last;
@@ -229,6 +248,10 @@ impl Machine {
         self.local.is_over(&step);
         self.work.ended = self.now();
         match result {
+            Ok(Done::PromotionNotSent(error)) => {
+                self.work.promotions.not_sent();
+                self.step_failed(step, error);
+            }
             Ok(done) => self.step_done(step, done),
             Err(error) => self.step_failed(step, error),
         }

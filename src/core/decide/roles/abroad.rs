@@ -53,6 +53,9 @@ impl<'l> Look<'l> {
         if let Some(asked) = row.approval.as_ref().filter(|it| it.is_held_back()) {
             return Some(self.held_back(id, asked, finding));
         }
+        if let Some(asked) = row.approval.as_ref().filter(|it| it.is_about_running_primary()) {
+            return Some(self.await_approval_to_stop(id, asked, finding));
+        }
         let is_gone = finding.verdict.calls_for_failover();
         // Only a renewal ends a denial: a verdict can change for one look.
         let is_needless = row.is_automatic()

@@ -56,14 +56,14 @@ impl<'l> Look<'l> {
             Some(freeze) => RoleCommand::HoldBack { freeze: freeze.0, to, verdict, seen, reason },
             None => {
                 let (holds, proofs) = (self.replayed(&to), self.coming_proofs());
-                RoleCommand::AskFirst { to, holds, proofs, verdict, seen, reason }
+                RoleCommand::AskFirst { to, holds, proofs, verdict, seen, reason, excess: None }
             }
         };
         Some(Action::Do(Command::Role(self.name.clone(), command), text))
     }
 
     /// The instances that a failover could choose now.
-    fn heirs(&self) -> impl Iterator<Item = &'l InstanceSpec> {
+    pub(super) fn heirs(&self) -> impl Iterator<Item = &'l InstanceSpec> {
         let others =
             self.spec.instances.iter().filter(|it| Some(&it.name) != self.role.holder.as_ref());
         others.filter(|one| self.could_take_over(one))
@@ -85,7 +85,7 @@ impl<'l> Look<'l> {
     }
 
     /// The proofs that the failover will rest on, as far as the leader sees them coming.
-    fn coming_proofs(&self) -> Reason {
+    pub(super) fn coming_proofs(&self) -> Reason {
         let (Some(holder), Some(case)) = (&self.role.holder, self.case(None)) else {
             return Reason::NONE;
         };

@@ -12,6 +12,7 @@
 //!           └─ it follows an outside primary ── a takeover has begun ──> TakeOver
 //! holder, no fence ── verdict, candidates, policy ──> OpenFence(failover)
 //!                  └─ the same during a freeze, or if the policy asks ──> HoldBack, AskFirst
+//!                  └─ the same if the primary still runs, and the loss is above the bound ──> AskFirst
 //!                  └─ streams ───────> ChangeSet
 //!                  └─ commits skip the sync set, or no longer do ──> RecordProtection
 //!                  └─ only another region is left ──> PlanFailover ──> AskPeople
@@ -51,6 +52,7 @@ mod rehearsal;
 mod relays;
 mod routers;
 mod rpo;
+mod running;
 mod sets;
 mod staged;
 mod standbys;

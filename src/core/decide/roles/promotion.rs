@@ -3,11 +3,15 @@
 //! A fence kills each server that is starting, and its recovery begins again. With a fixed timeout a
 //! recovery that needs longer would never end. So the timeout does not run during a recovery that the first
 //! commit waits for.
+//!
+//! On an overloaded host a candidate is also silent or late without being dead, and each fence adds crash
+//! recoveries to the load. So both limits grow with each grant that has failed since the last promotion.
 
 use super::verdict::{self, Finding, Verdict};
 use super::{Action, Look, NO_FAILOVER};
 use crate::id::{Epoch, InstanceName};
 use crate::reason;
+use crate::role::Phase;
 use crate::role::condition::ConditionKind;
 use crate::role::observe::{Observation, Run};
 use crate::spec::Engine;
@@ -15,6 +19,9 @@ use crate::time::{Micros, Reading};
 
 /// A candidate that makes no progress for this long is replaced. A promotion takes tens of milliseconds.
 const PROMOTE_WITHIN: Micros = Micros::from_ms(15_000);
+/// How much longer than usual a candidate may be silent, and by which factor its promotion may be slower, by
+/// the number of failed grants directly before its own. The last pair applies to all further ones.
+const BACKOFF: [(u64, u64); 5] = [(0, 1), (600, 1), (1_800, 2), (4_200, 2), (9_000, 4)];
 /// How long the candidate's own start may take, by the number of its grants in a row. A start may hang, so
 /// each attempt has a bound. The last one holds for all further attempts.
 const START_WITHIN_MS: [u64; 5] = [0, 60_000, 300_000, 1_800_000, 14_400_000];
@@ -32,6 +39,8 @@ pub(super) struct Attempt {
     began: Reading,
     /// The last sign of progress.
     progress: Reading,
+    /// Since when the verdict has been a silence.
+    silent: Option<Reading>,
     /// The server has left recovery.
     is_primary: bool,
 }
@@ -53,6 +62,7 @@ impl<'l> Look<'l> {
                 repeats: last.filter(|it| it.holder == *holder).map_or(0, |it| it.repeats + 1),
                 began: now,
                 progress: now,
+                silent: None,
                 is_primary: false,
             },
         };
@@ -66,8 +76,20 @@ impl<'l> Look<'l> {
 
     /// Between the grant and the promotion nothing serves; only silence and time count.
     pub(super) fn unpromoted(&mut self, finding: Finding) -> Finding {
-        if finding.verdict.is_silence() {
-            return finding;
+        let failed_count = self.failed_grant_count();
+        let (extra_ms, factor) = BACKOFF[failed_count.min(BACKOFF.len() - 1)];
+        let (is_silent, now) = (finding.verdict.is_silence(), self.view.now);
+        let silent = self.memory.attempt.as_mut().and_then(|attempt| {
+            attempt.silent = is_silent.then(|| attempt.silent.unwrap_or(now));
+            attempt.silent
+        });
+        if is_silent {
+            let waits = silent.is_some_and(|since| now.since(since).as_ms() < extra_ms);
+            if !waits || self.has_lapsed() || self.refuses_connections() {
+                return finding;
+            }
+            let why = reason!(candidate_gets_longer, why = finding.why, failed_count, extra_ms);
+            return Finding::new(Verdict::NotEnoughObservers, why);
         }
         let idle = self.memory.attempt.as_ref().map(|it| self.view.now.since(it.progress));
         let idle = idle.map_or(self.lasted(), |idle| idle.min(self.lasted()));
@@ -75,12 +97,31 @@ impl<'l> Look<'l> {
         let has_limit = self.role.operation.is_some()
             || self.engine() != Engine::Postgres
             || self.fails_beside_a_standby();
-        let is_late = idle >= PROMOTE_WITHIN && has_limit || self.has_lost_its_data();
+        let is_late = idle.as_ms() >= PROMOTE_WITHIN.as_ms() * factor && has_limit
+            || self.has_lost_its_data();
         if is_late && !(finding.verdict == Verdict::Healthy && self.is_futile()) {
             let why = reason!(not_promoted, why = finding.why);
             return Finding { verdict: Verdict::PrimaryStalled, why };
         }
         Finding { verdict: Verdict::Healthy, why: finding.why }
+    }
+
+    /// The grants in a row, before the present one, that no promotion has followed. They are counted in the
+    /// log, because overloaded coordinators also change their leader.
+    fn failed_grant_count(&self) -> usize {
+        let rows = self.view.state.operations_of(self.name).rev().map(|(_, row)| row);
+        let earlier = rows.filter(|row| row.epoch.is_some_and(|epoch| epoch < self.role.epoch));
+        earlier.take_while(|row| row.history.iter().all(|it| it.0 != Phase::Repair)).count()
+    }
+
+    /// Whether all other instances find the candidate's port closed, which no overload explains. A server
+    /// behind a driver listens only after its promotion.
+    fn refuses_connections(&self) -> bool {
+        let (facts, now) = (self.view.facts, self.view.now);
+        let refuses = |holder| {
+            verdict::all_others(self.spec, self.name, holder, facts, now, |sight| sight.refused)
+        };
+        self.engine() == Engine::Postgres && self.role.holder.as_ref().is_some_and(refuses)
     }
 
     /// N2: a server behind a driver never starts under its grant.

@@ -166,7 +166,8 @@ impl Look<'_> {
             .then(|| reason!(candidate_data_changed, candidate = asked.candidate))
     }
 
-    /// Adds to the reason for a request that its candidate is empty, or why it was chosen without a position.
+    /// Adds to the reason for a request that its candidate is empty or a restarted primary, or why it was
+    /// chosen without a position.
     pub(super) fn with_data_doubt(
         &self,
         why: &Reason,
@@ -183,6 +184,12 @@ impl Look<'_> {
                 reason!(position_unknown_was_seen, candidate, end)
             }
             Some(DataRank::Unseen) => reason!(position_unknown_never_seen, candidate),
+            Some(DataRank::Reached { .. } | DataRank::Current { .. })
+                if self.engine() == Engine::Driver
+                    && self.case(None).is_some_and(|it| last_writer(&it) == Some(candidate)) =>
+            {
+                reason!(restarted_from_file, candidate)
+            }
             _ => return why.clone(),
         };
         reason!(several, reasons = vec![doubt, why.clone()])

@@ -171,7 +171,7 @@ impl Look<'_> {
                 "{what}; its whole region may be down; waiting for the standbys there"
             ));
         }
-        if let Some(question) = self.hold_back(&finding) {
+        if let Some(question) = self.spare_running(&finding).or_else(|| self.hold_back(&finding)) {
             return question;
         }
         let verdict = finding.verdict.as_str().to_owned();

@@ -114,7 +114,7 @@ impl<'a> Case<'a> {
             .filter_map(|row| row.approval.as_ref())
             // Such a question ends without a renewal, so its end says nothing about an earlier denial.
             .filter(|asked| {
-                !asked.is_held_back()
+                !asked.outlasts_renewals()
                     || asked.terms.as_ref().is_some_and(|it| it.withdrawn.is_empty())
             })
             .take_while(|asked| asked.terms.as_ref().is_none_or(|it| it.withdrawn.is_empty()))
@@ -435,7 +435,7 @@ impl<'a> Case<'a> {
         proof.or_else(|| self.role.doubted_receipt(instance))?.position
     }
 
-    fn why_above(&self, loss: Loss) -> Reason {
+    pub(super) fn why_above(&self, loss: Loss) -> Reason {
         let bound = &self.policy.loss_bound;
         let bytes = match bound.max_bytes {
             LossBound::ANY_BYTES if self.level >= BOUND_WORDS_LEVEL => Reason::NONE,

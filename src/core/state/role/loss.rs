@@ -16,8 +16,9 @@ use crate::lease::Rules;
 use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
+use crate::role::lineage::Extent;
 use crate::role::{CompleteProof, HolderInstant, Loss, OutProof, Position, Proof, Watermark};
-use crate::spec::Engine;
+use crate::spec::{Engine, OnViolation};
 use crate::state::role::holder::{DENSE_MARKS, LastRenewal};
 use crate::state::version::{RECOVERY_LEVEL, REGIONS_LEVEL};
 use crate::time::Micros;
@@ -140,6 +141,30 @@ impl Case<'_> {
             self.lacks_by(Some(end), &holds?)
         };
         self.or_witnessed(known(), candidate, holds)
+    }
+
+    /// H11: why the loss bound would not allow a failover to `candidate`, whose data reaches to `held`, even
+    /// if the holder stopped before its next renewal. `None`: the bound may allow it.
+    pub(crate) fn excess_before_fence(
+        &self,
+        candidate: &InstanceName,
+        held: Position,
+    ) -> Option<Reason> {
+        let (bound, has_driver) = (&self.policy.loss_bound, self.engine() == Engine::Driver);
+        if has_driver && Extent::of(held) == Extent::Empty {
+            return Some(reason!(empty_would_wipe, candidate));
+        }
+        if !self.bound_counts() || bound.on_violation == OnViolation::Accept {
+            return None;
+        }
+        let last = self.last().filter(|last| last.epoch == self.role.epoch)?;
+        let next = Micros::from_ms(TtlAsk::default_interval_ms(last.ttl_ms));
+        let usual = self.lacks_by(Some(last.report.sent.plus(next)), &held);
+        let loss = self.or_witnessed(usual, candidate, Some(held));
+        // A stopped PostgreSQL reports where its WAL ends, which replaces the estimate in bytes.
+        let has_too_many_bytes = has_driver && loss.bytes.is_some_and(|it| it > bound.max_bytes);
+        (loss.ms.is_none_or(|ms| ms > bound.max_ms) || has_too_many_bytes)
+            .then(|| self.why_above(loss))
     }
 
     fn bounded(&self, candidate: &InstanceName) -> Option<Loss> {

@@ -186,8 +186,12 @@ pub(super) fn run(
         RoleCommand::EndHook { call, is_off, detail } => {
             out::end_hook(draft, name, call, is_off, detail)
         }
-        RoleCommand::AskFirst { to, holds, proofs, verdict, seen, reason } => {
-            frozen::ask_first(draft, name, (to, holds, proofs), (verdict, reason), seen)
+        RoleCommand::AskFirst { to, holds, proofs, verdict, seen, reason, excess } => {
+            let (plan, cause) = ((to, holds, proofs), (verdict, reason));
+            match excess {
+                Some(why) => frozen::ask_about_loss(draft, name, plan, why, cause, seen),
+                None => frozen::ask_first(draft, name, plan, cause, seen),
+            }
         }
         RoleCommand::HoldBack { freeze, to, verdict, seen, reason } => {
             frozen::hold_back(draft, name, (freeze, to), (verdict, reason), seen)

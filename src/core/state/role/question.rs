@@ -294,8 +294,9 @@ pub(super) fn withdraw_for_renewal(draft: &mut Draft<'_>, name: &ServiceName) {
     let Some(role) = rows.roles().get(name) else { return };
     let row = role.operation.and_then(|id| rows.operations().get(&(name.clone(), id)));
     // The agent of a dead server renews too, so the leader itself ends the request of a held-back failover.
-    let is_asked =
-        |row: &Operation| row.approval.as_ref().map_or(row.is_automatic(), |it| !it.is_held_back());
+    let is_asked = |row: &Operation| {
+        row.approval.as_ref().map_or(row.is_automatic(), |it| !it.outlasts_renewals())
+    };
     if row.is_some_and(|row| row.is_announced_failover() && is_asked(row))
         && !leaves_out(Mutant::RenewalWithdraws)
     {

@@ -227,8 +227,8 @@ fn formats_of_recovery_are_read_and_written_as_each_release_did() {
     let plan = Box::new(Plan { steps: vec![lose(Extent::Zone), cut], ..plan });
     let (to, holds) = (name("b"), Some(site.bench.agents["b"].wal));
     let (proofs, verdict, reason) = ("proofs".into(), "verdict".into(), "reason".into());
-    let ask =
-        RoleCommand::AskFirst { to, holds, proofs, verdict, seen: site.bench.role().epoch, reason };
+    let seen = site.bench.role().epoch;
+    let ask = RoleCommand::AskFirst { to, holds, proofs, verdict, seen, reason, excess: None };
     let spec = Box::new(only_window(&site).spec.clone());
     let encode = |command: &Command| {
         Entry::at_level(RECOVERY_LEVEL, WallMs(1), Principal::cluster(), None, command).encode()

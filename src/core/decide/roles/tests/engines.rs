@@ -3,6 +3,7 @@
 mod host;
 mod mutants;
 mod requests;
+mod stalls;
 
 use proptest::prelude::*;
 use regent_formats::Format;

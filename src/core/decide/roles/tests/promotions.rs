@@ -3,7 +3,7 @@
 use super::bench::*;
 use crate::role::Proof;
 use crate::role::condition::{Condition, ConditionKind};
-use crate::role::observe::{Observation, Probe, Run};
+use crate::role::observe::{Observation, Probe, Run, Sight};
 use crate::spec::Mode;
 
 const ALL: [&str; 3] = ["a", "b", "c"];
@@ -97,4 +97,38 @@ fn the_only_candidate_gets_more_time_for_its_start_with_each_grant() {
         bench.decide_for(&["b"], 10_000);
         assert!(bench.role().fence.is_none() && bench.holder() == "b", "{:#?}", bench.lines);
     }
+}
+
+/// Silences the candidate, and returns the time until its fence. The next candidate is then granted.
+fn silence_candidate(bench: &mut Bench, refused: bool) -> u64 {
+    let (holder, began) = (bench.holder().to_owned(), bench.now);
+    let others = Vec::from_iter(ALL.into_iter().filter(|who| *who != holder));
+    let sight = Sight { instance: name(&holder), answered_ms: Some(9_000), refused, tried_ms: 0 };
+    for who in &others {
+        bench.says(who, |seen| (seen.receiver, seen.sights) = (None, vec![sight.clone()]));
+    }
+    assert!(is_fenced_within(bench, &others, 15_000), "{:#?}", bench.lines);
+    let took_ms = bench.now - began;
+    for who in &others {
+        bench.says(who, |seen| seen.run = Run::Standby);
+        bench.receipt(who, Proof::Recruited, Some(90_000), true);
+    }
+    bench.receipt(&holder, Proof::Stopped, Some(90_000), true);
+    while bench.role().fence.is_some() {
+        assert!(bench.now < began + 30_000, "{:#?}", bench.lines);
+        bench.decide_for(&ALL, TICK);
+    }
+    took_ms
+}
+
+#[test]
+fn each_failed_promotion_gives_a_silent_candidate_more_time_unless_its_port_is_closed() {
+    let mut bench = granted();
+    let first_ms = silence_candidate(&mut bench, false);
+    assert!(first_ms <= 650, "{first_ms}");
+    let extra_ms = [(); 5].map(|()| silence_candidate(&mut bench, false) - first_ms);
+    assert_eq!(extra_ms, [600, 1_800, 4_200, 9_000, 9_000]);
+    assert_eq!(silence_candidate(&mut bench, true), first_ms);
+    assert!(!is_fenced_within(&mut bench, &ALL, 59_000), "a slow promotion gets longer too");
+    assert!(is_fenced_within(&mut bench, &ALL, 12_000), "{:#?}", bench.lines);
 }

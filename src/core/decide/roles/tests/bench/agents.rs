@@ -29,7 +29,7 @@ impl Bench {
         sim.world.covered = covered.map(|set| set.revision);
     }
 
-    pub(super) fn renew(&mut self, who: &str) {
+    pub fn renew(&mut self, who: &str) {
         let sim = self.agents.get_mut(who).unwrap();
         sim.world.holds_lease = false;
         let leads = sim

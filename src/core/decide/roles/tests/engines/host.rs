@@ -46,6 +46,12 @@ pub struct Host {
     pub slow_until: u64,
     /// Until then steps end, but no look at the server returns.
     pub blind_until: u64,
+    /// Until then its server runs a long command, and its driver says so.
+    pub busy_until: u64,
+    /// The result of each promotion, which then leaves the server a standby.
+    pub failed_promotion: Option<Result<Done, String>>,
+    /// What the last promotion was told of earlier ones.
+    pub failed_grant_count: u32,
     pub sights: Vec<Sight>,
     facts: Facts,
     job: Option<Job>,
@@ -79,6 +85,9 @@ impl Host {
             cut_until: 0,
             slow_until: 0,
             blind_until: 0,
+            busy_until: 0,
+            failed_promotion: None,
+            failed_grant_count: 0,
             sights: Vec::new(),
             facts,
             job: None,
@@ -117,10 +126,23 @@ impl Host {
         }
         let answers = bench.now >= self.slow_until;
         if let Some(job) = self.job.take_if(|job| answers || job.step == Step::Kill) {
-            let result = self.take(&job, bench.now).ok_or_else(|| "no server".to_owned());
+            let promotes = matches!(job.step, Step::Promote(_));
+            if promotes {
+                self.failed_grant_count = job.input.failed_grant_count;
+            }
+            let result = match self.failed_promotion.clone().filter(|_| promotes) {
+                Some(result) => result,
+                None => self.take(&job, bench.now).ok_or_else(|| "no server".to_owned()),
+            };
             self.on(bench, Event::StepEnded(job.id, result));
         }
-        let sees = answers && bench.now >= self.blind_until;
+        if bench.now < self.busy_until {
+            let (why, tried) = ("the server is busy".to_owned(), Micros(0));
+            self.on(bench, Event::Sensed(Sense::LoginFailed { why, works: true, tried }));
+        } else if std::mem::take(&mut self.busy_until) > 0 {
+            self.on(bench, Event::Sensed(Sense::LoggedIn { took: Micros(0) }));
+        }
+        let sees = answers && bench.now >= self.blind_until.max(self.busy_until);
         if let Some(server) = self.server.clone().filter(|_| sees) {
             let receiver = |it| SeenReceiver {
                 address: format!("{it}:5432"),

@@ -1,6 +1,6 @@
 //! Each rule of other engines that the core keeps is left out once, and its test must fail.
 
-use super::requests;
+use super::{requests, stalls};
 use crate::mutant::{Mutant, with};
 use crate::role::lineage::tests as lineage;
 
@@ -30,6 +30,11 @@ fn test_of(mutant: Mutant) -> fn() {
         Mutant::EndByResignation => super::the_snapshot_of_a_restarted_primary_hides_no_lost_bytes,
         Mutant::BelowFork => lineage::an_end_below_a_fork_belongs_to_the_history_before,
         Mutant::SparesCandidate => super::a_second_fence_spares_a_candidate_with_the_last_copy,
+        Mutant::SparesUntold => stalls::a_fence_spares_a_candidate_whose_promotion_was_never_sent,
+        Mutant::KillsTold => stalls::a_fence_kills_a_candidate_that_was_told_to_promote,
+        Mutant::RunningPrimaryAsks => {
+            stalls::a_busy_primary_is_not_fenced_and_its_recovery_withdraws_the_request
+        }
         Mutant::SwitchoverHoldsEnd => super::a_switchover_loses_nothing_or_asks,
         Mutant::ProgramConfirmed => {
             super::a_program_that_has_not_confirmed_its_grant_does_not_start

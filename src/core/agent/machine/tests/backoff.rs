@@ -1,0 +1,47 @@
+//! A standby whose start is slower than the failovers around it.
+
+use super::*;
+
+/// A standby that is starting, with `b` as its upstream.
+fn starting() -> Bench {
+    let mut bench = Bench::new(Found::Cluster { system: 1, generation: 1, is_standby: true });
+    bench.machine.local.started_standby(0, Some(name("b")));
+    bench
+}
+
+/// Gives an order, and returns the time until the server is killed. It then starts as before.
+fn killed_after_ms(bench: &mut Bench, revision: u64, order: Order) -> Option<u64> {
+    bench.on(Event::Instructed(told(revision, order)));
+    let took_ms = (0..20_000).step_by(500).find(|_| {
+        let is_killed = matches!(bench.machine.step(), Some((_, Step::Kill)));
+        if !is_killed {
+            bench.pass(500);
+        }
+        is_killed
+    })?;
+    bench.machine.work.busy = None;
+    bench.machine.local.started_standby(0, Some(name("b")));
+    Some(took_ms)
+}
+
+fn detach(revision: u64) -> Order {
+    Order::Detach { fence: Revision(revision) }
+}
+
+#[test]
+fn the_first_fence_kills_a_starting_standby_at_once_and_each_further_one_later() {
+    let mut bench = starting();
+    let times = (11..18).map(|fence| killed_after_ms(&mut bench, fence, detach(fence)).unwrap());
+    assert_eq!(Vec::from_iter(times), [0, 1_000, 2_000, 4_000, 8_000, 16_000, 16_000]);
+}
+
+#[test]
+fn a_spared_standby_gives_no_receipt_and_is_restarted_only_if_its_upstream_has_changed() {
+    let mut bench = starting();
+    killed_after_ms(&mut bench, 11, detach(11));
+    bench.on(Event::Instructed(told(12, detach(12))));
+    bench.pass(900);
+    assert_eq!((bench.machine.step(), &bench.machine.book.pledge), (None, &None));
+    assert_eq!(killed_after_ms(&mut bench, 13, Order::Follow { upstream: name("b") }), None);
+    assert_eq!(killed_after_ms(&mut bench, 14, Order::Follow { upstream: name("c") }), Some(1_000));
+}

@@ -1,0 +1,169 @@
+//! A stalled primary that still runs is not fenced for a failover that needs approval (protocol.md H11).
+//!
+//! The fence would kill a server that may recover by itself, for example at the end of a long command, and
+//! writes would then wait for an operator. So the approval request comes first, and ends with the stall.
+
+use std::cmp::Reverse;
+
+use super::abroad::CANDIDATE_AWAY;
+use super::verdict::{self, Finding, Verdict};
+use super::{Action, Look, NO_FAILOVER};
+use crate::command::{Command, RoleCommand};
+use crate::id::{InstanceName, Revision};
+use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
+use crate::role::Position;
+use crate::role::observe::Run;
+use crate::spec::{Engine, OnViolation};
+use crate::state::role::plan;
+use crate::state::role::row::Approval;
+use crate::state::version::EVIDENCE_LEVEL;
+
+/// Why a fence would not be followed by an automatic promotion.
+enum Obstacle<'a> {
+    /// The loss of this candidate, which has the most data, is not allowed.
+    Loss(&'a InstanceName, Reason),
+    /// No standby reports a position, so the primary may have the only copy of data in memory.
+    NoCopy,
+}
+
+impl<'l> Look<'l> {
+    /// The approval request or the wait that replaces the fence. `None`: the failover may begin.
+    pub(super) fn spare_running(&self, finding: &Finding) -> Option<Action> {
+        let announced = plan::failover_of(self.view.state, self.name, self.role);
+        if announced.is_some_and(|(_, row)| !row.is_automatic()) || !self.still_runs(finding) {
+            return None;
+        }
+        let what = format!("{}: {}", finding.verdict, finding.why);
+        let wait = |why: Reason| {
+            let why = reason!(running_primary_kept, why, service = self.name);
+            Action::Wait(format!("{what}; {NO_FAILOVER}{why}"))
+        };
+        let (to, why) = match self.obstacle()? {
+            Obstacle::Loss(to, why) => (to, why),
+            Obstacle::NoCopy => return Some(wait(reason!(no_other_copy))),
+        };
+        if self.case(None)?.policy.loss_bound.on_violation == OnViolation::Refuse {
+            return Some(wait(why));
+        }
+        let text = format!("{what}; the primary still runs, and {why}; requesting approval");
+        let command = RoleCommand::AskFirst {
+            to: to.clone(),
+            holds: self.replayed(to),
+            proofs: self.coming_proofs(),
+            verdict: finding.verdict.as_str().to_owned(),
+            seen: self.role.epoch,
+            reason: finding.why.clone(),
+            excess: Some(why),
+        };
+        Some(Action::Do(Command::Role(self.name.clone(), command), text))
+    }
+
+    /// The next step while that request is open or denied. The next look starts an ordinary failover if the
+    /// request is withdrawn because the primary has died.
+    pub(super) fn await_approval_to_stop(
+        &mut self,
+        id: Revision,
+        asked: &Approval,
+        finding: &Finding,
+    ) -> Action {
+        let (what, name) = (format!("{}: {}", finding.verdict, finding.why), self.name);
+        let away = self.memory.candidate_away.take().unwrap_or(self.view.now);
+        if finding.verdict == Verdict::Healthy {
+            return self.close(id, reason!(primary_is_back));
+        }
+        let is_due = finding.verdict.calls_for_failover();
+        if is_due && !self.still_runs(finding) {
+            return self.close(id, reason!(primary_runs_no_more));
+        }
+        if let Some(denied) = &asked.answer {
+            return Action::Wait(format!(
+                "{what}; {} has denied the failover; `regent failover {name}` stops the primary anyway",
+                denied.by
+            ));
+        }
+        let why = match self.obstacle() {
+            _ if self.role.paused.is_some() => Some(reason!(service_paused)),
+            _ if self.view.now.since(away) >= CANDIDATE_AWAY => Some(reason!(failover_not_due)),
+            None if is_due && self.is_reachable(&asked.candidate) => {
+                Some(reason!(policy_asks_no_more))
+            }
+            Some(Obstacle::Loss(best, _)) if is_due && self.is_reachable(&asked.candidate) => {
+                self.why_outdated(asked, best)
+            }
+            _ => {
+                self.memory.candidate_away = Some(away);
+                None
+            }
+        };
+        match why {
+            Some(why) => self.close(id, why),
+            None => Action::Wait(format!(
+                "{what}; the primary still runs, and the loss of a failover needs approval: \
+                 `regent approvals show {name}`"
+            )),
+        }
+    }
+
+    /// Why the request must be replaced: it has expired, its candidate has lost data, or `best` has data that
+    /// the candidate cannot fetch behind a driver (H10).
+    fn why_outdated(&self, asked: &Approval, best: &InstanceName) -> Option<Reason> {
+        let (candidate, holds) = (&asked.candidate, self.received(&asked.candidate));
+        // Standbys that still receive data overtake each other, and must not take turns in the request.
+        let is_at_rest = asked.terms.as_ref().is_some_and(|it| it.least == holds);
+        let is_behind = self.engine() == Engine::Driver
+            && is_at_rest
+            && holds.zip(self.received(best)).is_some_and(|(own, other)| !own.covers(&other));
+        let candidate = if is_behind { best } else { candidate };
+        self.why_void(asked, candidate).or_else(|| asked.broken_by(candidate, holds, asked.loss))
+    }
+
+    /// Whether the primary is stalled, but could go on under its lease.
+    ///
+    /// PostgreSQL must also show signs of life. If it is frozen, the fence restarts it on its own disk, which
+    /// loses nothing and needs no approval. A server behind a driver has no such restart (N2).
+    fn still_runs(&self, finding: &Finding) -> bool {
+        let (Some(holder), view) = (&self.role.holder, self.view) else { return false };
+        let runs = match self.engine() {
+            Engine::Postgres => {
+                verdict::is_overloaded(self.spec, self.name, holder, view.facts, view.now)
+            }
+            Engine::Driver => view
+                .facts
+                .of(self.name, holder)
+                .is_some_and(|fact| fact.observation.run == Run::Primary),
+            Engine::Exec => false,
+        };
+        runs && finding.verdict == Verdict::PrimaryStalled
+            && self.role.promoted.is_some()
+            && !self.has_lapsed()
+            && view.state.level() >= EVIDENCE_LEVEL
+            && !leaves_out(Mutant::RunningPrimaryAsks)
+    }
+
+    fn obstacle(&self) -> Option<Obstacle<'l>> {
+        let case = self.case(None)?;
+        let heirs = self.heirs().filter(|one| self.can_write(&one.name));
+        let placed = heirs.filter_map(|one| Some((one, self.received(&one.name)?)));
+        let best =
+            placed.max_by_key(|(one, at)| (at.epoch, at.end, one.priority, Reverse(&one.name)));
+        let Some((best, own)) = best else {
+            let accepts = case.policy.loss_bound.on_violation == OnViolation::Accept;
+            return (self.engine() == Engine::Driver && !accepts).then_some(Obstacle::NoCopy);
+        };
+        // PostgreSQL first fetches the WAL that any other standby has.
+        let sources = self.spec.instances.iter().map(|one| &one.name).filter(|name| {
+            self.engine() == Engine::Postgres
+                && Some(*name) != self.role.holder.as_ref()
+                && self.is_reachable(name)
+        });
+        let fetched = sources.filter_map(|name| self.received(name));
+        let held = fetched.fold(own, |most, other| if most.covers(&other) { most } else { other });
+        case.excess_before_fence(&best.name, held).map(|why| Obstacle::Loss(&best.name, why))
+    }
+
+    fn received(&self, name: &InstanceName) -> Option<Position> {
+        self.view.facts.of(self.name, name)?.observation.position
+    }
+}

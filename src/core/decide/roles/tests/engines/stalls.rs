@@ -1,0 +1,159 @@
+//! A primary that is busy (protocol.md H11), and promotions that fail (N9).
+
+use regent_formats::Format;
+
+use super::super::bench::*;
+use super::{Rig, declared};
+use crate::agent::Done;
+use crate::authz::Principal;
+use crate::command::{Command, Entry, RoleCommand};
+use crate::id::Epoch;
+use crate::role::{CompleteProof, FenceKind, Loss};
+use crate::spec::{AskBefore, Engine, OnViolation, Policy};
+use crate::state::role::question::Say;
+use crate::state::version::{ENGINES_LEVEL, EVIDENCE_LEVEL};
+use crate::time::WallMs;
+
+/// `a` has been busy for 12 s, which is longer than `no_login_ms`.
+fn busy(level: u32, prepare: impl FnOnce(&mut Policy)) -> Rig {
+    let mut spec = declared(Engine::Driver);
+    prepare(&mut spec.policy);
+    let mut rig = Rig::at_level(spec, level);
+    rig.bench.proposals();
+    rig.hosts[0].busy_until = u64::MAX;
+    rig.run(12_000);
+    rig
+}
+
+fn recover(rig: &mut Rig) {
+    rig.hosts[0].busy_until = 1;
+    rig.run(1_000);
+}
+
+#[test]
+pub(super) fn a_busy_primary_is_not_fenced_and_its_recovery_withdraws_the_request() {
+    for denies in [false, true] {
+        let mut rig = busy(EVIDENCE_LEVEL, |_| {});
+        assert_eq!(rig.bench.proposals(), ["AskFirst"]);
+        assert_eq!(rig.bench.asked().loss, Loss::default(), "the primary may write more");
+        if denies {
+            assert_eq!(rig.bench.vote("bob", Say::No), "");
+        }
+        rig.run(20_000);
+        recover(&mut rig);
+        assert_eq!((rig.bench.proposals(), rig.writer()), (vec!["CloseFence".into()], Some(0)));
+        assert_eq!(rig.bench.terms().withdrawn.to_string(), "the primary is back");
+    }
+}
+
+#[test]
+fn one_approval_fences_a_busy_primary_and_allows_the_loss() {
+    for asks in [None, Some(AskBefore::Always)] {
+        let mut rig = busy(EVIDENCE_LEVEL, |policy| policy.ask_before_failover = asks);
+        rig.run(20_000);
+        assert_eq!(rig.bench.vote("bob", Say::Yes), "");
+        rig.hosts[0].busy_until = rig.bench.now + 200;
+        rig.run(2_000);
+        assert_eq!(rig.writer(), Some(1), "{:#?}", rig.bench.lines);
+        assert_eq!(rig.bench.operation().complete, Some(CompleteProof::Approved));
+    }
+}
+
+#[test]
+fn the_death_of_a_busy_primary_starts_an_ordinary_failover_even_after_a_denial() {
+    let mut rig = busy(EVIDENCE_LEVEL, |_| {});
+    assert_eq!(rig.bench.vote("bob", Say::No), "");
+    rig.hosts[0].busy_until = 0;
+    rig.crash(0);
+    rig.until(Rig::asks);
+    assert!(rig.bench.asked().loss.ms.is_some(), "{:?}", rig.bench.asked());
+}
+
+#[test]
+fn the_request_about_a_busy_primary_moves_on_when_its_candidate_restarts_empty() {
+    let mut rig = busy(EVIDENCE_LEVEL, |_| {});
+    assert_eq!(rig.bench.asked().candidate, name("b"));
+    rig.starves = true;
+    rig.crash(1);
+    rig.run(7_000);
+    assert_eq!((rig.bench.asked().candidate.as_str(), rig.writer()), ("c", Some(0)));
+}
+
+#[test]
+fn a_busy_primary_stays_if_the_policy_refuses_the_loss_or_no_other_copy_exists() {
+    let refused =
+        busy(EVIDENCE_LEVEL, |policy| policy.loss_bound.on_violation = OnViolation::Refuse);
+    let mut alone = Rig::at_level(declared(Engine::Driver), EVIDENCE_LEVEL);
+    alone.hosts[1..].iter_mut().for_each(|it| it.cut_until = u64::MAX);
+    alone.hosts[0].busy_until = u64::MAX;
+    for mut rig in [refused, alone] {
+        rig.run(25_000);
+        assert!(rig.bench.role().fence.is_none() && rig.writer() == Some(0));
+        assert!(rig.bench.lines.last().unwrap().contains("`regent failover s` stops it anyway"));
+    }
+}
+
+#[test]
+fn a_busy_primary_is_fenced_at_once_if_the_policy_allows_the_loss_or_the_level_is_lower() {
+    let accepts = |policy: &mut Policy| policy.loss_bound.on_violation = OnViolation::Accept;
+    assert_eq!(busy(EVIDENCE_LEVEL, accepts).writer(), Some(1));
+    assert_eq!(busy(EVIDENCE_LEVEL, |policy| policy.loss_bound.max_ms = 15_000).writer(), Some(1));
+    assert!(busy(ENGINES_LEVEL, |_| {}).bench.role().fence.is_some());
+}
+
+/// `b` has the last copy, and is fenced again after its promotion has ended with `result`.
+fn fenced_after(result: Result<Done, String>) -> Rig {
+    let mut rig = Rig::new(declared(Engine::Driver));
+    rig.hosts[1].failed_promotion = Some(result);
+    rig.crash(0);
+    rig.crash(2);
+    rig.until(|it| it.bench.holder() == "b");
+    rig.run(500);
+    assert_eq!(rig.hosts[1].machine.notebook().led, rig.bench.role().epoch);
+    rig.bench.open_fence(FenceKind::Failover { verdict: "x".into(), to: None });
+    rig.run(200);
+    rig.hosts[1].failed_promotion = None;
+    rig.run(4_000);
+    rig
+}
+
+#[test]
+pub(super) fn a_fence_spares_a_candidate_whose_promotion_was_never_sent() {
+    let rig = fenced_after(Ok(Done::PromotionNotSent("observe: no answer".into())));
+    assert_eq!((rig.writer(), rig.lost_count), (Some(1), 0), "{:#?}", rig.bench.lines);
+    assert_eq!(rig.hosts[1].failed_grant_count, 1, "the second promotion gets more time");
+}
+
+#[test]
+pub(super) fn a_fence_kills_a_candidate_that_was_told_to_promote() {
+    let rig = fenced_after(Err("promote: no answer".into()));
+    assert!(rig.hosts[1].server.as_ref().unwrap().data.writes.is_empty());
+}
+
+#[test]
+fn a_request_says_that_a_restarted_primary_has_only_its_saved_data() {
+    let mut rig = Rig::new(declared(Engine::Driver));
+    rig.save(0);
+    rig.run(6_000);
+    (0..3).for_each(|at| rig.crash(at));
+    rig.until(Rig::asks);
+    let question = rig.bench.asked().question.to_string();
+    assert!(question.contains("a has restarted, and has lost all writes since"), "{question}");
+}
+
+#[test]
+fn formats_of_a_request_about_a_running_primary_are_read_and_written_as_each_release_did() {
+    let (to, seen, excess) = (name("b"), Epoch::NONE, Some("excess".into()));
+    let (proofs, verdict, reason) = ("proofs".into(), "verdict".into(), "reason".into());
+    let ask = RoleCommand::AskFirst { to, holds: None, proofs, verdict, seen, reason, excess };
+    let ask = Command::Role(service(), ask);
+    assert_eq!(u32::from(ask.level()), EVIDENCE_LEVEL);
+    let encode = |it: &Command| {
+        Entry::at_level(EVIDENCE_LEVEL, WallMs(1), Principal::cluster(), None, it).encode()
+    };
+    let decode = |bytes: &[u8]| {
+        Entry::decode(bytes).and_then(|it| it.command()).map_err(|why| why.to_string())
+    };
+    Format::new(env!("CARGO_MANIFEST_DIR"), "running-primary-command", &encode, &decode)
+        .check_cases(vec![("ask-about-loss", ask)]);
+}
