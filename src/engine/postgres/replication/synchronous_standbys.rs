@@ -53,6 +53,9 @@ const UNSETTLED: &str = "SELECT pid, sync_priority FROM pg_stat_replication
 const NUDGE: &str = "BEGIN; SET LOCAL synchronous_commit = local;
   UPDATE regent.canary SET n = n + 1 WHERE id = 3; COMMIT";
 
+/// Fails if the probe would wait for a lock. The two statements form a transaction, which `LOCK` requires.
+const PROBE_CAN_RUN: &str = "SELECT; LOCK TABLE regent.canary IN ROW EXCLUSIVE MODE NOWAIT";
+
 /// Writes the names, and returns when the postmaster has read them. Subscribers wait for the `coming` set.
 async fn put(
     pg: &Postgres,
@@ -192,6 +195,12 @@ pub(crate) async fn set(
     // needed are opened first.
     for lane in [&pg.probe, &pg.canary] {
         lane.open(&pg.options, by).await?;
+    }
+    // Without the probe the change cannot finish, and all commits would wait for as long as the lock is held.
+    // A block must not wait for anything (H7).
+    if matches!(names, SyncNames::Any { .. }) {
+        let checked = timeout_at(by, link.execute("lock the probe's table", PROBE_CAN_RUN)).await;
+        checked.map_err(|_| ChangeError::TimedOut("the probe's table is free"))??;
     }
     let passes = leaves_out(Mutant::NamesThroughNobody) && *names != SyncNames::Blocked;
     if *names != SyncNames::Unprotected && !passes {

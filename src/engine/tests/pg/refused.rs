@@ -116,6 +116,9 @@ async fn the_server_says_what_a_commit_waits_for_and_in_which_words_it_refuses_o
     assert!(one.pg.canary(soon).await.is_err());
     let Some(Cause::Lock(holder)) = one.pg.waits(LONG).await.unwrap() else { panic!("no lock") };
     assert!(holder.contains("dba"), "{holder}");
+    // A change of the sync set could not finish now, so it must not begin and block the application.
+    assert!(one.pg.set_sync_names(&any(1, &["b"]), &one.handle(), 5 * soon).await.is_err());
+    assert_eq!(one.pg.observe(LONG).await.unwrap().sync_names, "");
     people.batch_execute("ROLLBACK").await.unwrap();
     one.pg.canary(LONG).await.unwrap();
 
