@@ -56,6 +56,8 @@ pub(super) fn table(seen: &v1::ExplainResponse, old: Option<&str>, chosen: &str)
             _ if name == chosen => "chosen".to_owned(),
             _ if is_old && !is_heard => continue,
             _ if !is_heard => "does not report".to_owned(),
+            // The position of a stalled primary is that of its last answer.
+            _ if is_old && is_stalled(one) => "does not answer, and may have more data".to_owned(),
             Some(row) if !row.quarantined.is_empty() => "quarantined".to_owned(),
             _ if one.priority == 0 => format!("priority 0; {}", compared()),
             _ => compared().to_owned(),
@@ -78,6 +80,12 @@ pub(super) fn end_text(position: Position) -> String {
 
 fn observation(one: &v1::InstanceView) -> Option<&v1::Observation> {
     one.fact.as_ref()?.observation.as_ref()
+}
+
+fn is_stalled(one: &v1::InstanceView) -> bool {
+    let seen = observation(one).filter(|it| it.run() == v1::observation::Run::Primary);
+    let outcome = seen.and_then(|it| it.probe.as_ref()?.outcome.as_ref());
+    matches!(outcome, Some(v1::probe::Outcome::Failed(_)))
 }
 
 /// The grant is judged by the receipt, so that goes before the last report.
@@ -145,6 +153,17 @@ mod tests {
         let instances = ["a", "b", "c"].into_iter().zip(positions).map(view).collect();
         let seen = v1::ExplainResponse { instances, ..Default::default() };
         table(&seen, Some("a"), "b").to_string()
+    }
+
+    #[test]
+    fn the_last_position_of_a_stalled_primary_is_not_compared() {
+        let outcome = Some(v1::probe::Outcome::Failed(v1::ProbeFailed::default()));
+        let mut seen = v1::Observation { probe: Some(v1::Probe { outcome }), ..Default::default() };
+        seen.set_run(v1::observation::Run::Primary);
+        let fact = Some(v1::Fact { observation: Some(seen), ..Default::default() });
+        let instances = vec![v1::InstanceView { instance: "a".into(), fact, ..Default::default() }];
+        let text = table(&v1::ExplainResponse { instances, ..Default::default() }, Some("a"), "b");
+        assert!(text.to_string().contains("does not answer, and may have more data"), "{text}");
     }
 
     #[test]

@@ -129,6 +129,10 @@ impl ServiceSpec {
         if self.policy.mode == Mode::Quorum && self.instances.len() == 2 {
             warnings.add("instances", reason!(single_standby), reason!(fix_third_instance));
         }
+        if self.engine == Engine::Driver && self.instances.len() <= 2 {
+            let fix = reason!(fix_third_or_persistence);
+            warnings.add("instances", reason!(copies_in_memory_few), fix);
+        }
         self.warn_of_placement(&mut warnings);
         self.warn_of_survival(&mut warnings);
         warnings.0

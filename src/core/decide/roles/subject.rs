@@ -166,8 +166,8 @@ impl Look<'_> {
             .then(|| reason!(candidate_data_changed, candidate = asked.candidate))
     }
 
-    /// Adds to the reason for a request that its candidate is empty or a restarted primary, or why it was
-    /// chosen without a position.
+    /// Adds to the reason for a request that its candidate is empty or outdated, or why it was chosen
+    /// without a position.
     pub(super) fn with_data_doubt(
         &self,
         why: &Reason,
@@ -189,6 +189,13 @@ impl Look<'_> {
                     && self.case(None).is_some_and(|it| last_writer(&it) == Some(candidate)) =>
             {
                 reason!(restarted_from_file, candidate)
+            }
+            Some(DataRank::Reached { epoch, .. }) => {
+                let last = self.case(None).and_then(|case| case.last());
+                let Some(last) = last.filter(|it| it.epoch > epoch && !it.marks.is_empty()) else {
+                    return why.clone();
+                };
+                reason!(candidate_predates, candidate, writer = last.instance)
             }
             _ => return why.clone(),
         };

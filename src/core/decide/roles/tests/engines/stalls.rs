@@ -142,6 +142,25 @@ fn a_request_says_that_a_restarted_primary_has_only_its_saved_data() {
 }
 
 #[test]
+fn the_deadline_kills_the_only_copy_and_both_the_declaration_and_the_request_say_so() {
+    let mut spec = declared(Engine::Driver);
+    assert_eq!(spec.warnings(), []);
+    let mut rig = Rig::new(spec.clone());
+    spec.instances.pop();
+    assert_eq!(spec.warnings()[0].problem.code(), Some("copies_in_memory_few"));
+    rig.save(0);
+    rig.hosts[2].cut_until = u64::MAX;
+    rig.starves = true;
+    rig.crash(0);
+    rig.until(|it| it.writer() == Some(1));
+    rig.run(500);
+    rig.hosts[1].cut_until = rig.bench.now + 4_000;
+    rig.until(Rig::asks);
+    let question = rig.bench.asked().question.to_string();
+    assert!(question.contains("a has not resynchronised since b was promoted"), "{question}");
+}
+
+#[test]
 fn formats_of_a_request_about_a_running_primary_are_read_and_written_as_each_release_did() {
     let (to, seen, excess) = (name("b"), Epoch::NONE, Some("excess".into()));
     let (proofs, verdict, reason) = ("proofs".into(), "verdict".into(), "reason".into());
