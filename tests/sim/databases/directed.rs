@@ -147,6 +147,19 @@ impl World {
         self.later(500 * MS, Place::World, |world| world.fail_over(None));
     }
 
+    /// K9: the primary loses only the coordinators, and keeps its route after its lease has expired. Then it
+    /// loses its standbys too, or an operator fails over, while a coordinator that lags still names it.
+    pub(super) fn hold_and_fail(&mut self) {
+        let Some(holder) = self.holder() else { return };
+        let held = self.random.between(4 * SECOND, 6 * SECOND);
+        self.cut_for(self.ends(holder, false), held + 6 * SECOND);
+        let is_cut_off = self.random.chance(500);
+        self.later(held, Place::World, move |world| match is_cut_off {
+            true => world.cut_for(world.ends(holder, true), 6 * SECOND),
+            false => world.fail_over(None),
+        });
+    }
+
     /// D, receipts: one standby alone gets what the primary acknowledges last. Then the primary is
     /// gone, and this standby too, as soon as it is granted the role.
     pub(super) fn heir_dies(&mut self) {

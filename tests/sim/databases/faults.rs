@@ -72,6 +72,8 @@ pub enum Fault {
     AgentStops,
     /// The same during a pause.
     AgentStopsInPause,
+    /// The primary holds beyond its lease with all its standbys, and is then replaced.
+    HoldAndFail,
 }
 
 /// How often what happens.
@@ -174,6 +176,7 @@ impl Profile {
             Self::Maintenance => {
                 &[(RestartUnseen, 4), (AgentStops, 3), (AgentStopsInPause, 3), (Policy, 1)]
             }
+            Self::HeldRoutes => &[(HoldAndFail, 1)],
             Self::Heirs => &[(HeirDies, 4), (ServerDies, 1)],
             Self::Approvals => &[(ApprovedDies, 4), (ServerDies, 1)],
             Self::Weak => &[
@@ -433,6 +436,7 @@ impl World {
             Fault::CutAndFail => self.cut_and_fail(),
             Fault::Flap => self.flap(),
             Fault::Split => self.split(),
+            Fault::HoldAndFail => self.hold_and_fail(),
             Fault::HeirDies => self.heir_dies(),
             Fault::ApprovedDies => self.approved_dies(),
             Fault::HostIsCloned => self.host_is_cloned(i),

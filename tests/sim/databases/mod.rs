@@ -124,11 +124,13 @@ pub enum Profile {
     Upkeep,
     /// Agents that are stopped or restarted under a fencer that keeps running.
     Maintenance,
+    /// A primary that holds while it is cut off from the coordinators only, and is then replaced.
+    HeldRoutes,
 }
 
 impl Profile {
     /// Every one, with its name on the command line.
-    pub const ALL: [(Self, &'static str); 23] = [
+    pub const ALL: [(Self, &'static str); 24] = [
         (Self::Mixed, "mixed"),
         (Self::Quiet, "quiet"),
         (Self::Cuts, "cuts"),
@@ -152,6 +154,7 @@ impl Profile {
         (Self::Cutovers, "cutovers"),
         (Self::Upkeep, "upkeep"),
         (Self::Maintenance, "maintenance"),
+        (Self::HeldRoutes, "held-routes"),
     ];
 }
 

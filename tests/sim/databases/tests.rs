@@ -231,7 +231,16 @@ fn no_node_sends_anybody_to_a_primary_whose_time_was_over() {
         let options = Options { profile: Profile::Splits, mode: Some(mode), ..Options::default() };
         let stats = sum(&options, 50);
         assert!(stats.routed > 10_000 && stats.routed_late > 500, "{stats:?}");
-        assert!(stats.routed_held > 0, "{stats:?}");
+    }
+}
+
+#[test]
+fn the_route_of_a_primary_that_holds_ends_in_time() {
+    for mode in [Mode::Quorum, Mode::Lease] {
+        let options =
+            Options { profile: Profile::HeldRoutes, mode: Some(mode), ..Options::default() };
+        let stats = sum(&options, 30);
+        assert!(stats.routed_held > 100 && stats.grants > 40, "{stats:?}");
     }
 }
 
