@@ -132,11 +132,14 @@ fn its_resignation_names_the_epoch_whose_first_commit_never_returned() {
 
 #[test]
 fn the_forecast_of_its_switchover_needs_no_approval() {
-    let mut bench = unopened();
+    let mut bench = Bench::established(two_regions());
+    let before = bench.role().epoch;
+    bench.cut(&["a"], true, 0);
     // PostgreSQL hides a transaction whose commit waits for a standby, so `b` reports the epoch before.
-    let before = bench.agents["a"].wal.epoch;
-    bench.agents.get_mut("b").unwrap().wal.epoch = before;
-    bench.run(400);
+    for _ in 0..10_000 / TICK {
+        bench.tick();
+        bench.agents.get_mut("b").unwrap().wal.epoch = before;
+    }
     let epoch = bench.role().epoch;
     bench.says("c", |seen| seen.position.as_mut().unwrap().epoch = epoch);
     let Bench { state, facts, now, .. } = &bench;
