@@ -38,7 +38,8 @@ fn seeds_keep_every_invariant_and_recover() {
 #[test]
 fn members_come_and_go_and_so_does_a_leader_that_is_removed() {
     let mut faults = std::collections::BTreeMap::<&str, u64>::new();
-    for seed in 200..212 {
+    // A promotion is drawn in about one seed of four, and faults interrupt many of them.
+    for seed in 200..230 {
         let outcome = run(seed, &options(15, None));
         assert_eq!(outcome.violation, None, "seed {seed}");
         for (name, count) in outcome.stats.faults {
