@@ -181,9 +181,8 @@ impl Maintenance {
     fn may_grant(self, state: &State) -> bool {
         let Some(waited) = state.detached else { return false };
         let wait = if self.keeps(Rule::RestoreWaitsForGrace) { GRACE } else { TTL };
-        let is_bounded = !state.is_paused
-            && !state.last.is_weak
-            && !(state.last.has_pause && self.keeps(Rule::PausedExpiryProvesNothing));
+        let was_paused = state.last.has_pause && self.keeps(Rule::PausedExpiryProvesNothing);
+        let is_bounded = !(state.is_paused || was_paused || state.last.is_weak);
         let is_out = !state.expiry_counts
             || state.server == Server::Ended
             || is_bounded && (state.has_expired || state.is_restored);
