@@ -241,7 +241,13 @@ fn write(
     }
     let belief = believes(role.lease.as_ref().map(|lease| lease.session));
     if role.lease.is_none() && belief != Belief::Held {
-        return Write::Nobody(Closed::Lapsed);
+        // E5: a paused primary outlives its lease, so its route is not taken back.
+        let is_paused = role.paused.is_some();
+        return Write::Nobody(if is_paused {
+            Closed::Unproven { holds: true }
+        } else {
+            Closed::Lapsed
+        });
     }
     let Some(primary) = all.iter().find(|one| one.instance == *holder) else {
         return Write::Nobody(Closed::Undeclared);

@@ -186,7 +186,8 @@ impl OperationService for OperationHandler {
         let request = request.into_inner();
         let (command, operation) = self.failover_command(&request, caller.until).await?;
         if let Some(why) = self.failover_refusal(&command).await {
-            let hint = "bring a standby back first, or restart the primary with `regent restart --in-place`";
+            let hint = "bring a standby back first, or restart only the primary: \
+                        `regent restart SERVICE INSTANCE --in-place --force`";
             return Err(status::refused("not_free", why, hint));
         }
         let reply = self.0.write(caller, request.request, &command).await?;

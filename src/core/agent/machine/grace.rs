@@ -27,11 +27,13 @@ const NAMES_WITHIN: Micros = Micros::from_ms(5_000);
 
 #[derive(Debug, Default)]
 pub(super) struct Grace {
-    /// When the agent was told to stop.
+    /// When the agent was told to stop, or when it could first request a grace period after that.
     stopped_at: Option<Reading>,
     /// Renewals call the fencer weak since then.
     is_requested: bool,
     is_given: bool,
+    /// This run of the agent has served under a lease.
+    was_ready: bool,
     /// The sync set that a step has begun to put in force, until that is complete.
     changing_to: Option<Revision>,
     /// The number of the deadline that replaces the grace period of an earlier start.
@@ -66,7 +68,16 @@ impl Machine {
         };
         let waited = self.now().since(stopped_at);
         (is_done || !self.holds_lease() || waited >= within)
+            && (!self.is_starting() || waited >= GRACE_WITHIN)
             && (!self.is_changing_names() || waited >= NAMES_WITHIN)
+    }
+
+    /// Whether a new agent may soon be able to request a grace period: it still needs its lease, or has yet
+    /// to open the primary that it has taken over.
+    fn is_starting(&self) -> bool {
+        let has_deadline = self.facts.fencer.deadline.is_some();
+        let is_quorum = self.lease.terms.as_ref().is_some_and(|terms| terms.mode == Mode::Quorum);
+        !self.grace.was_ready && self.leads() && self.local.running && is_quorum && has_deadline
     }
 
     /// Remembers a change of the sync set, because commits stay blocked if its step fails.
@@ -124,6 +135,12 @@ impl Machine {
     /// Starts the grace period, or ends the one that an earlier start has left. `until` is the end of the
     /// right.
     pub(super) fn judge_grace(&mut self, until: Reading) {
+        self.grace.was_ready |= self.holds_lease() && self.local.serves();
+        if self.is_stopping() && !self.grace.is_requested && self.allows_grace() {
+            // The agent was stopped before it was ready. Only a renewal that is sent from now on counts.
+            self.grace.stopped_at = None;
+            self.agent_stops();
+        }
         let is_recorded = self.session().is_some_and(|it| it.is_weak_committed);
         if !self.grace.is_requested {
             if is_recorded && self.grace.shortened.is_none() && self.has_long_deadline() {

@@ -77,6 +77,16 @@ impl<'l> Look<'l> {
         self.heirs().map(asks).min() == Some(true)
     }
 
+    /// Whether the primary's recovery ends the request. A denial ends only after the recovery has lasted.
+    pub(super) fn is_well_again(&mut self, asked: &Approval, is_well: bool) -> bool {
+        let now = self.view.now;
+        self.memory.well = is_well.then(|| self.memory.well.unwrap_or(now));
+        self.memory
+            .well
+            .take_if(|since| !asked.is_denied() || now.since(*since) >= WELL_FOR)
+            .is_some()
+    }
+
     fn why_held(&self) -> String {
         match self.freeze().filter(|_| !self.policy_asks()) {
             Some(freeze) => format!("{freeze} is in force"),
@@ -165,12 +175,7 @@ impl<'l> Look<'l> {
         }
         // A new leader calls an isolated primary healthy, until that has lasted.
         let is_well = finding.verdict == Verdict::Healthy && self.memory.isolated.is_none();
-        self.memory.well = is_well.then(|| self.memory.well.unwrap_or(self.view.now));
-        let is_back = self
-            .memory
-            .well
-            .take_if(|since| !asked.is_denied() || self.view.now.since(*since) >= WELL_FOR)
-            .is_some();
+        let is_back = self.is_well_again(asked, is_well);
         let is_held = match (asked.is_by_policy(), &self.role.holder) {
             (true, Some(holder)) => {
                 self.spec.asks_between(holder, &asked.candidate)

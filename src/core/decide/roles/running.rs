@@ -1,12 +1,12 @@
 //! A stalled primary that still runs is not fenced for a failover that needs approval (protocol.md H11).
 //!
-//! The fence would kill a server that may recover by itself, for example at the end of a long command, and
+//! The fence would kill a server that may still recover, for example at the end of a long command, and
 //! writes would then wait for an operator. So the approval request comes first, and ends with the stall.
 
 use std::cmp::Reverse;
 
 use super::abroad::CANDIDATE_AWAY;
-use super::verdict::{self, Finding, Verdict};
+use super::verdict::{Finding, Verdict};
 use super::{Action, Look, NO_FAILOVER};
 use crate::command::{Command, RoleCommand};
 use crate::id::{InstanceName, Revision};
@@ -70,10 +70,12 @@ impl<'l> Look<'l> {
     ) -> Action {
         let (what, name) = (format!("{}: {}", finding.verdict, finding.why), self.name);
         let away = self.memory.candidate_away.take().unwrap_or(self.view.now);
-        if finding.verdict == Verdict::Healthy {
+        if self.is_well_again(asked, finding.verdict == Verdict::Healthy) {
             return self.close(id, reason!(primary_is_back));
         }
-        let is_due = finding.verdict.calls_for_failover();
+        // A silent host may be back before its lease ends, and no failover could finish before that.
+        let may_be_back = finding.verdict.is_silence() && self.role.lease.is_some();
+        let is_due = finding.verdict.calls_for_failover() && !may_be_back;
         if is_due && !self.still_runs(finding) {
             return self.close(id, reason!(primary_runs_no_more));
         }
@@ -85,6 +87,8 @@ impl<'l> Look<'l> {
         }
         let why = match self.obstacle() {
             _ if self.role.paused.is_some() => Some(reason!(service_paused)),
+            // An approval would now kill the only copy.
+            Some(Obstacle::NoCopy) => Some(reason!(no_other_copy)),
             _ if self.view.now.since(away) >= CANDIDATE_AWAY => Some(reason!(failover_not_due)),
             None if is_due && self.is_reachable(&asked.candidate) => {
                 Some(reason!(policy_asks_no_more))
@@ -107,13 +111,12 @@ impl<'l> Look<'l> {
     }
 
     /// Why the request must be replaced: it has expired, its candidate has lost data, or `best` has data that
-    /// the candidate cannot fetch behind a driver (H10).
+    /// the candidate cannot fetch (H10).
     fn why_outdated(&self, asked: &Approval, best: &InstanceName) -> Option<Reason> {
         let (candidate, holds) = (&asked.candidate, self.received(&asked.candidate));
         // Standbys that still receive data overtake each other, and must not take turns in the request.
         let is_at_rest = asked.terms.as_ref().is_some_and(|it| it.least == holds);
-        let is_behind = self.engine() == Engine::Driver
-            && is_at_rest
+        let is_behind = is_at_rest
             && holds.zip(self.received(best)).is_some_and(|(own, other)| !own.covers(&other));
         let candidate = if is_behind { best } else { candidate };
         self.why_void(asked, candidate).or_else(|| asked.broken_by(candidate, holds, asked.loss))
@@ -121,21 +124,15 @@ impl<'l> Look<'l> {
 
     /// Whether the primary is stalled, but could go on under its lease.
     ///
-    /// PostgreSQL must also show signs of life. If it is frozen, the fence restarts it on its own disk, which
-    /// loses nothing and needs no approval. A server behind a driver has no such restart (N2).
+    /// Only a server behind a driver qualifies, because it cannot be restarted (N2). PostgreSQL restarts on
+    /// its own disk after the fence, which loses nothing and needs no approval.
     fn still_runs(&self, finding: &Finding) -> bool {
         let (Some(holder), view) = (&self.role.holder, self.view) else { return false };
-        let runs = match self.engine() {
-            Engine::Postgres => {
-                verdict::is_overloaded(self.spec, self.name, holder, view.facts, view.now)
-            }
-            Engine::Driver => view
-                .facts
-                .of(self.name, holder)
-                .is_some_and(|fact| fact.observation.run == Run::Primary),
-            Engine::Exec => false,
-        };
-        runs && finding.verdict == Verdict::PrimaryStalled
+        // A new agent reports a server as starting until it has answered, which a busy one does not.
+        let run = view.facts.of(self.name, holder).map(|fact| fact.observation.run);
+        self.engine() == Engine::Driver
+            && matches!(run, Some(Run::Primary | Run::Starting))
+            && finding.verdict == Verdict::PrimaryStalled
             && self.role.promoted.is_some()
             && !self.has_lapsed()
             && view.state.level() >= EVIDENCE_LEVEL
@@ -150,17 +147,9 @@ impl<'l> Look<'l> {
             placed.max_by_key(|(one, at)| (at.epoch, at.end, one.priority, Reverse(&one.name)));
         let Some((best, own)) = best else {
             let accepts = case.policy.loss_bound.on_violation == OnViolation::Accept;
-            return (self.engine() == Engine::Driver && !accepts).then_some(Obstacle::NoCopy);
+            return (!accepts).then_some(Obstacle::NoCopy);
         };
-        // PostgreSQL first fetches the WAL that any other standby has.
-        let sources = self.spec.instances.iter().map(|one| &one.name).filter(|name| {
-            self.engine() == Engine::Postgres
-                && Some(*name) != self.role.holder.as_ref()
-                && self.is_reachable(name)
-        });
-        let fetched = sources.filter_map(|name| self.received(name));
-        let held = fetched.fold(own, |most, other| if most.covers(&other) { most } else { other });
-        case.excess_before_fence(&best.name, held).map(|why| Obstacle::Loss(&best.name, why))
+        case.excess_before_fence(&best.name, own).map(|why| Obstacle::Loss(&best.name, why))
     }
 
     fn received(&self, name: &InstanceName) -> Option<Position> {

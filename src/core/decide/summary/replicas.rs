@@ -10,7 +10,7 @@ use crate::agent::SILENT_MS;
 use crate::decide::health::Health;
 use crate::id::InstanceName;
 use crate::reason;
-use crate::role::observe::Run;
+use crate::role::observe::{Probe, Run};
 use crate::role::{Lsn, Position, SyncSet};
 use crate::spec::{Engine, InstanceSpec, Mode};
 use crate::state::permits::Answer;
@@ -198,6 +198,10 @@ impl Evidence<'_> {
                 Some(true) | None => return Exposure::Unknown,
                 Some(false) => {}
             }
+        }
+        // A lag is measured against the primary's position, which is stale while it answers no query.
+        if self.report(&holder.name).is_some_and(|it| matches!(it.probe, Probe::Failed { .. })) {
+            return Exposure::Unknown;
         }
         left.iter().filter_map(|it| it.lag).min().map_or(Exposure::Unknown, Exposure::About)
     }

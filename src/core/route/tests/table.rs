@@ -8,7 +8,7 @@ use crate::id::Nonce;
 use crate::role::{Armed, FenceKind, Loss, Lsn, Phase};
 use crate::spec::Mode;
 use crate::spec::{Engine, Policy, ServiceSpec};
-use crate::state::role::row::{Fence, Promotion, RoleLease};
+use crate::state::role::row::{Fence, Pause, Promotion, RoleLease};
 use crate::state::service::Life;
 
 fn service(policy: Policy) -> Service {
@@ -124,6 +124,16 @@ fn shown(routes: &Routes) -> String {
         writeln!(text, "  read {}", one(it)).unwrap();
     }
     text
+}
+
+#[test]
+fn a_node_that_is_cut_off_does_not_withdraw_the_route_of_a_paused_primary_without_a_lease() {
+    let service = service(Policy::default_for(Mode::Lease));
+    let pause = Pause { since: Revision(13), by: "operator/a".into(), reason: "work".into() };
+    let role = ServiceRole { lease: None, paused: Some(pause), ..role() };
+    let at = (Incarnation::default(), Revision(30));
+    let routes = Routes::of(at, &service, Some(&role), None, heard(&fit()), |_| Belief::Over);
+    assert_eq!(routes.write, Write::Nobody(Closed::Unproven { holds: true }));
 }
 
 #[test]

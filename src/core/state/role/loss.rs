@@ -150,8 +150,8 @@ impl Case<'_> {
         candidate: &InstanceName,
         held: Position,
     ) -> Option<Reason> {
-        let (bound, has_driver) = (&self.policy.loss_bound, self.engine() == Engine::Driver);
-        if has_driver && Extent::of(held) == Extent::Empty {
+        let bound = &self.policy.loss_bound;
+        if Extent::of(held) == Extent::Empty {
             return Some(reason!(empty_would_wipe, candidate));
         }
         if !self.bound_counts() || bound.on_violation == OnViolation::Accept {
@@ -161,8 +161,7 @@ impl Case<'_> {
         let next = Micros::from_ms(TtlAsk::default_interval_ms(last.ttl_ms));
         let usual = self.lacks_by(Some(last.report.sent.plus(next)), &held);
         let loss = self.or_witnessed(usual, candidate, Some(held));
-        // A stopped PostgreSQL reports where its WAL ends, which replaces the estimate in bytes.
-        let has_too_many_bytes = has_driver && loss.bytes.is_some_and(|it| it > bound.max_bytes);
+        let has_too_many_bytes = loss.bytes.is_some_and(|it| it > bound.max_bytes);
         (loss.ms.is_none_or(|ms| ms > bound.max_ms) || has_too_many_bytes)
             .then(|| self.why_above(loss))
     }

@@ -111,6 +111,17 @@ fn an_agent_that_stops_first_completes_a_change_of_the_sync_set() {
 }
 
 #[test]
+fn an_agent_that_is_stopped_during_a_change_of_the_sync_set_gets_its_grace_period_afterwards() {
+    let mut rig = quorum();
+    rig.play(&[Restarts]);
+    while !matches!(rig.bench.machine.step(), Some((_, Step::SetNames(_)))) {
+        rig.play(&[Passes(50)]);
+    }
+    rig.play(&[Stops, Passes(AGENT_GRACE_MS - 1_000)]);
+    assert!(rig.has_exited && rig.serves());
+}
+
+#[test]
 fn a_new_agent_asks_for_the_ttl_of_the_lease_although_the_policy_has_a_shorter_one() {
     let mut rig = Rig::new(true, false);
     rig.told.spec.policy.ttl_ms = TTL_MS - 500;

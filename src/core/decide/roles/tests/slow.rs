@@ -132,7 +132,7 @@ fn the_load_that_stalled_one_primary_takes_the_role_from_no_other_but_a_death_do
 }
 
 #[test]
-fn an_overloaded_postgresql_whose_standbys_lag_is_fenced_only_by_an_approval_unless_it_freezes() {
+fn a_stalled_postgresql_whose_standbys_lag_is_fenced_because_its_restart_needs_no_approval() {
     const ALL: [&str; 3] = ["a", "b", "c"];
     let mut bench = Bench::established(spec(Mode::Lease));
     for who in ["b", "c"] {
@@ -141,16 +141,6 @@ fn an_overloaded_postgresql_whose_standbys_lag_is_fenced_only_by_an_approval_unl
     bench.run(6_000);
     bench.proposals();
     bench.says("a", |seen| (seen.probe, seen.works) = (failing(10_000).probe, true));
-    for _ in 0..10 {
-        bench.decide_for(&ALL, 300);
-        bench.renew("a");
-    }
-    assert_eq!(bench.proposals(), ["AskFirst"], "{:#?}", bench.lines);
-    assert!(bench.asked().is_about_running_primary() && bench.role().fence.is_none());
-    bench.says("a", |seen| (seen.works, seen.canary) = (false, None));
-    for who in ["b", "c"] {
-        bench.says(who, |seen| seen.receiver = None);
-    }
     bench.decide_for(&ALL, 2 * TICK);
-    assert_eq!(bench.proposals(), ["CloseFence", "OpenFence"], "a restart needs no approval");
+    assert_eq!(bench.proposals(), ["OpenFence"], "{:#?}", bench.lines);
 }

@@ -252,6 +252,9 @@ fn no_loss_is_promised_only_while_commits_wait_for_a_standby_that_reports() {
     assert_eq!(it.after(3_000).primary_loss, Exposure::Unknown);
     let mut lease = Watched::new(Bench::established(spec(Mode::Lease)));
     assert!(matches!(lease.now().primary_loss, Exposure::About(_)));
+    let probe = crate::role::observe::Probe::Failed { since_ms: 10_000, why: "busy".into() };
+    lease.bench.says("a", |seen| seen.probe = probe);
+    assert_eq!(lease.now().primary_loss, Exposure::Unknown, "its position is stale");
 }
 
 #[test]

@@ -8,6 +8,7 @@ use crate::agent::Done;
 use crate::authz::Principal;
 use crate::command::{Command, Entry, RoleCommand};
 use crate::id::Epoch;
+use crate::role::observe::Run;
 use crate::role::{CompleteProof, FenceKind, Loss};
 use crate::spec::{AskBefore, Engine, OnViolation, Policy};
 use crate::state::role::question::Say;
@@ -27,7 +28,7 @@ fn busy(level: u32, prepare: impl FnOnce(&mut Policy)) -> Rig {
 
 fn recover(rig: &mut Rig) {
     rig.hosts[0].busy_until = 1;
-    rig.run(1_000);
+    rig.run(4_000);
 }
 
 #[test]
@@ -77,6 +78,42 @@ fn the_request_about_a_busy_primary_moves_on_when_its_candidate_restarts_empty()
     rig.crash(1);
     rig.run(7_000);
     assert_eq!((rig.bench.asked().candidate.as_str(), rig.writer()), ("c", Some(0)));
+}
+
+#[test]
+fn the_request_about_a_busy_primary_is_withdrawn_as_soon_as_no_standby_reports() {
+    let mut rig = busy(EVIDENCE_LEVEL, |_| {});
+    rig.bench.proposals();
+    rig.hosts[1..].iter_mut().for_each(|it| it.cut_until = u64::MAX);
+    rig.run(2_500);
+    assert_eq!((rig.bench.proposals(), rig.writer()), (vec!["CloseFence".into()], Some(0)));
+}
+
+#[test]
+fn a_denial_survives_a_short_silence_a_short_recovery_and_a_restart_of_the_agent() {
+    let is_silent: fn(&mut Rig) = |rig| {
+        rig.hosts[0].cut_until = rig.bench.now + 1_400;
+        rig.starves = true;
+        rig.run(1_400);
+    };
+    let answers_once: fn(&mut Rig) = |rig| {
+        rig.hosts[0].busy_until = 1;
+        rig.run(1_000);
+    };
+    // A new agent cannot query a busy server, so it does not know that this is a primary.
+    let has_new_agent: fn(&mut Rig) = |rig| {
+        rig.bench.says("a", |seen| seen.run = Run::Starting);
+        assert_eq!(rig.bench.decide().commands, []);
+    };
+    let mut closed = Vec::new();
+    for (at, happens) in [is_silent, answers_once, has_new_agent].into_iter().enumerate() {
+        let mut rig = busy(EVIDENCE_LEVEL, |policy| policy.restart_grace_ms = 0);
+        assert_eq!(rig.bench.vote("bob", Say::No), "");
+        rig.bench.proposals();
+        happens(&mut rig);
+        closed.extend(rig.bench.proposals().into_iter().map(|it| (at, it)));
+    }
+    assert_eq!(closed, []);
 }
 
 #[test]
