@@ -236,6 +236,7 @@ impl Consensus {
             elections: elections.clone(),
             followers: followers.clone(),
             stall: Duration::from_millis(2 * config.timing.election_max_ms),
+            heartbeat_timeout: Duration::from_millis(config.timing.election_max_ms),
             snapshot_timeout: config.snapshot_timeout,
         };
         let raft = Raft::new(config.id.0, Arc::new(engine), links, log.clone(), machine)

@@ -47,6 +47,10 @@ pub(crate) struct Links {
     pub elections: Arc<Elections>,
     /// A stream on which a request is unanswered for this long is given up.
     pub stall: Duration,
+    /// How long the answer to a heartbeat may take. openraft suggests one interval, but it counts later
+    /// answers too. A leader without answers assumes that it has lost its quorum, and lets the others elect
+    /// a successor, so a short timeout would change the leader whenever the hosts are slow.
+    pub heartbeat_timeout: Duration,
     pub snapshot_timeout: Duration,
 }
 
@@ -60,6 +64,7 @@ impl Links {
             member: member.clone(),
             streams,
             stall: self.stall,
+            heartbeat_timeout: self.heartbeat_timeout,
             snapshot_timeout: self.snapshot_timeout,
         }
     }
@@ -87,6 +92,7 @@ pub(crate) struct Link {
     /// Whether appends go over a stream; heartbeats do not.
     streams: bool,
     stall: Duration,
+    heartbeat_timeout: Duration,
     snapshot_timeout: Duration,
 }
 
@@ -231,11 +237,10 @@ impl RaftNetworkV2<Types> for Link {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<Types>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Rpc<AppendResult<Types>> {
-        // With entries, the answer waits for the other node's disk: give it longer than a
-        // heartbeat has.
-        let ttl = if rpc.entries.is_empty() { option.hard_ttl() } else { self.stall };
+        // With entries, the answer also waits for the other node's disk.
+        let ttl = if rpc.entries.is_empty() { self.heartbeat_timeout } else { self.stall };
         let sent = self.followers.sent(self.to, &rpc.vote);
         let answer: AppendEntriesResponse = self.call(RpcKind::Append, &rpc, ttl).await?;
         let last = rpc.entries.last().map(|entry| entry.log_id()).or(rpc.prev_log_id);

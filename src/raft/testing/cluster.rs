@@ -290,3 +290,13 @@ async fn a_leader_is_elected_although_each_flush_outlasts_the_election_timeout()
 async fn a_leader_is_elected_although_each_round_trip_outlasts_the_election_timeout() {
     elects_within_patience(plain, Duration::from_millis(200)).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_leader_stays_although_each_heartbeat_is_answered_after_its_interval() {
+    let cluster = Cluster::of(3, plain).await;
+    let leader = cluster.leader().await;
+    let term = cluster.status(leader).term;
+    (1..=3).for_each(|id| cluster.slow_down(id, Duration::from_millis(40)));
+    tokio::time::sleep(30 * SECOND).await;
+    assert_eq!((cluster.leader().await, cluster.status(leader).term), (leader, term));
+}
