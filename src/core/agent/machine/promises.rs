@@ -336,12 +336,17 @@ impl Machine {
             self.interrupt();
             self.work.not_before = None;
         }
-        let recorded = || Some(self.lease.terms.as_ref()?.hard_rpo.as_ref()?.ms);
-        let rpo_ms = self.policy().map(|it| it.placement.rpo_ms).or_else(recorded).unwrap_or(0);
+        // A promise still binds for a moment after the policy has dropped it.
+        let declared_ms = self.lease.terms.as_ref().and_then(|it| Some(it.hard_rpo.as_ref()?.ms));
+        let promised_ms = self.promised.binds.rpo.as_ref().map(|it| it.ms);
         let detail = self.local.blocked.then(|| {
+            let limit = match declared_ms.into_iter().chain(promised_ms).min() {
+                Some(ms) => format!("rpo_ms = {ms}"),
+                None => "the former rpo_ms".to_owned(),
+            };
             format!(
-                "commits wait, so that a loss of this region stays within rpo_ms = {rpo_ms}: a standby in \
-                 another region has not confirmed the recent commits"
+                "commits wait, so that a loss of this region stays within {limit}: a standby in another \
+                 region has not confirmed the recent commits"
             )
         });
         self.set_condition(ConditionKind::RpoBlocks, detail);

@@ -82,7 +82,7 @@ impl<'l> Look<'l> {
     }
 
     /// Why nothing is done: no instance is there, or only one that people have to choose.
-    fn beyond_scope(&self) -> Reason {
+    pub(super) fn beyond_scope(&self) -> Reason {
         let holder = self.role.holder.as_ref();
         let mut far = self.spec.instances.iter().filter(|one| {
             Some(&one.name) != holder && self.spec.may_lead(one) && self.is_reachable(&one.name)

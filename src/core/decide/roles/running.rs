@@ -42,6 +42,9 @@ impl<'l> Look<'l> {
         };
         let (to, why) = match self.obstacle()? {
             Obstacle::Loss(to, why) => (to, why),
+            Obstacle::NoCopy if self.heirs().next().is_none() => {
+                return Some(wait(self.beyond_scope()));
+            }
             Obstacle::NoCopy => return Some(wait(reason!(no_other_copy))),
         };
         if self.case(None)?.policy.loss_bound.on_violation == OnViolation::Refuse {

@@ -55,7 +55,10 @@ impl<'a> OpenWork<'a> {
         }
         let mut refusals = BTreeMap::new();
         for record in state.audit().records().rev().take(NEWEST_RECORDS) {
-            if matches!(record.outcome.code(), Some("refused" | "refused_times")) {
+            // An accepted agent can still be too late with its part of a role change.
+            if matches!(record.outcome.code(), Some("refused" | "refused_times"))
+                && !record.what.starts_with("role.")
+            {
                 refusals.entry(record.who.as_str()).or_insert(&**record);
             }
         }

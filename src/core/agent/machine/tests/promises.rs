@@ -2,10 +2,12 @@
 
 use proptest::prelude::*;
 
-use super::rig::Happens::{Declared, Frozen, Nodes, Passes, Restarts, Streams, Writes};
+use super::rig::Happens::{Declared, Frozen, Nodes, Passes, Paused, Restarts, Streams, Writes};
 use super::rig::{Disk, RPO_MS, Rig, TTL_MS};
 use super::*;
 use crate::role::Promises;
+use crate::role::condition::ConditionKind;
+use crate::spec::OnRpo;
 
 #[test]
 fn a_primary_holds_without_nodes_until_one_witness_falls_silent() {
@@ -110,6 +112,18 @@ fn a_lowered_setting_is_removed_during_a_block_and_voids_the_promise_until_a_sta
     assert!(!rig.is_lowered && rig.is_blocked && !rig.is_dead && rig.promises().rpo.is_none());
     rig.play(&[Streams(0, true), Passes(2_000)]);
     assert!(rig.serves() && rig.promises().rpo.is_some());
+}
+
+#[test]
+fn a_block_that_outlasts_its_policy_names_the_promised_rpo() {
+    let mut rig = Rig::new(true, true);
+    rig.play(&[Streams(0, false), Streams(1, false), Passes(10_000), Nodes(false, true)]);
+    let placement = &mut rig.told.spec.policy.placement;
+    (placement.rpo_ms, placement.on_rpo) = (0, OnRpo::Alarm);
+    rig.play(&[Paused(false), Passes(200)]);
+    let conditions = rig.bench.machine.local().conditions.list(rig.bench.facts.now);
+    let block = conditions.iter().find(|it| it.kind == ConditionKind::RpoBlocks).unwrap();
+    assert!(block.detail.contains(&format!("rpo_ms = {RPO_MS}:")), "{}", block.detail);
 }
 
 const DISKS: [Disk; 4] = [Disk::Works, Disk::Works, Disk::Fails, Disk::TimesOut];

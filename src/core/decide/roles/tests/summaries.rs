@@ -5,17 +5,19 @@ use regent_formats::Format;
 use super::bench::*;
 use super::drills::Site;
 use super::regions::over_regions;
+use crate::authz::{Principal, Role};
 use crate::calendar::Span;
+use crate::command::{Command, RoleCommand};
 use crate::decide::roles::View;
 use crate::decide::summary::{
     Exposure, InstanceState, ServiceSummary, Severity, Summaries, Writes,
 };
-use crate::id::Nonce;
+use crate::id::{Nonce, SessionId};
 use crate::lease::skew::SkewVerdict;
 use crate::reply::Reply;
 use crate::role::condition::{Condition, ConditionKind, OWN_COMMIT_WAITS};
 use crate::role::observe::{Discarded, Run};
-use crate::role::{Lsn, RpoPromise};
+use crate::role::{AgentStart, Armed, Lsn, Proof, Receipt, RpoPromise};
 use crate::spec::{Mode, SyncScope};
 use crate::state::State;
 use crate::state::role::question::Say;
@@ -342,4 +344,39 @@ fn formats_of_measured_losses_are_read_and_written_as_each_release_did() {
     Format::new(env!("CARGO_MANIFEST_DIR"), "snapshot-11-losses", &State::encode_snapshot, &decode)
         .without(&["index", "by_owner", "mixer"])
         .check_cases(vec![("losses", with_losses().bench.state)]);
+}
+
+#[test]
+fn an_agent_counts_as_refused_for_its_start_but_not_for_a_receipt_that_came_late() {
+    let mut it = Watched::new(Bench::established(spec(Mode::Quorum)));
+    it.bench.cut(&["c"], true, 1_000);
+    let row = &it.bench.role().instances[&name("c")];
+    let receipt = Box::new(Receipt {
+        instance: name("c"),
+        fence: it.bench.state.revision(),
+        proof: Proof::Detached,
+        position: None,
+        boot: row.boot,
+        nonce: row.nonce,
+        generation: row.disk,
+        is_proven: true,
+    });
+    let late = Command::Role(service(), RoleCommand::RecordReceipt { receipt, stopped: None });
+    let reply = it.bench.apply_as(&Principal::new(Role::Agent, "s/c"), late);
+    assert!(matches!(reply, Reply::Rejected(_)), "{reply:?}");
+    assert!(!codes(&it.after(5_000)).contains(&"health_agent_refused"));
+
+    let start = AgentStart {
+        session: SessionId(it.bench.state.revision().next().0),
+        nonce: Nonce(9),
+        boot: 0,
+        disk: 3,
+        seen: Default::default(),
+        data: None,
+        fencer: Armed::Armed,
+        run: Nonce(0),
+    };
+    let start = RoleCommand::AcceptStart { instance: name("c"), start: start.into(), level: None };
+    it.bench.apply_as(&Principal::new(Role::Agent, "s/c"), Command::Role(service(), start));
+    assert!(codes(&it.after(1_000)).contains(&"health_agent_refused"));
 }

@@ -10,7 +10,7 @@ use crate::command::{Command, Entry, RoleCommand};
 use crate::id::Epoch;
 use crate::role::observe::Run;
 use crate::role::{CompleteProof, FenceKind, Loss};
-use crate::spec::{AskBefore, Engine, OnViolation, Policy};
+use crate::spec::{AskBefore, Engine, OnViolation, Policy, Scope};
 use crate::state::role::question::Say;
 use crate::state::version::{ENGINES_LEVEL, EVIDENCE_LEVEL};
 use crate::time::WallMs;
@@ -128,6 +128,14 @@ fn a_busy_primary_stays_if_the_policy_refuses_the_loss_or_no_other_copy_exists()
         assert!(rig.bench.role().fence.is_none() && rig.writer() == Some(0));
         assert!(rig.bench.lines.last().unwrap().contains("`regent failover s` stops it anyway"));
     }
+}
+
+#[test]
+fn a_busy_primary_whose_standbys_are_outside_the_scope_names_the_scope_as_the_reason() {
+    let mut rig = busy(EVIDENCE_LEVEL, |policy| policy.max_failover_scope = Scope::Zone);
+    rig.run(13_000);
+    let line = rig.bench.lines.last().unwrap();
+    assert!(rig.bench.role().fence.is_none() && line.contains("max_failover_scope"), "{line}");
 }
 
 #[test]
