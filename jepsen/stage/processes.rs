@@ -133,13 +133,19 @@ impl Stage {
 
     /// Ends the node or agent of a machine with this signal, and starts it again.
     pub fn restart(&self, machine: &str, signal: Signal) -> Result {
+        self.stop(machine, signal)?;
+        self.start(machine);
+        Ok(())
+    }
+
+    /// Sends this signal to the first process of a machine, and waits until it has ended.
+    pub fn stop(&self, machine: &str, signal: Signal) -> Result {
         if let Some(process) = self.first_process(machine) {
             process.signal(signal)?;
             if !soon(GONE, || !process.is_alive()) {
                 return fail(format!("the process of {machine} does not end"));
             }
         }
-        self.start(machine);
         Ok(())
     }
 

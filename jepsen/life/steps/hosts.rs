@@ -5,19 +5,23 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use regent_lab::process::Fault as Signal;
-use regent_report::life::Condition;
+use regent_report::life::{Condition, Layout};
 use regent_rpc::tls::WATCH_INTERVAL;
 
 use super::mishaps::{is_gone, is_shown};
 use crate::error::{Doing as _, Result};
 use crate::life::birth::PROGRAMS;
-use crate::life::world::{Done, Stop, World, choose};
+use crate::life::world::{Done, Stop, TTL_MS, World, choose};
 use crate::stage::said;
 
 /// Each process has read a changed file by then.
 const READ: Duration = WATCH_INTERVAL.saturating_add(Duration::from_secs(1));
 /// The feature level of `regent wait --can-stop`.
 const STOP_CHECK: u64 = 19;
+/// The feature level from which a pause disarms the fencer in quorum mode too.
+const DISARMING_PAUSE: u64 = 20;
+/// How long a primary keeps running after a deliberate stop of its agent, without a pause.
+const AGENT_GRACE: Duration = Duration::from_secs(30);
 
 pub fn minor_upgrade(world: &mut World, _: u64) -> Done {
     let (link, newer) =
@@ -80,6 +84,46 @@ pub fn restart_agents(world: &mut World, _: u64) -> Done {
     let before = started(world);
     order.iter().try_for_each(|name| restart_unit(world, name))?;
     world.effect("the primary's server has not restarted", |world| started(world) == before)
+}
+
+/// The runbook "Pause a service": the agents stop for longer than a grace period and a lease together, and
+/// with an odd `pick` so do the coordinators. The primary's agent stays if the fencer keeps its deadline.
+pub fn stop_agents(world: &mut World, pick: u64) -> Done {
+    world.needs_level(DISARMING_PAUSE)?;
+    let (service, primary) = (world.service.clone(), world.primary()?);
+    let started = world.start_of(&primary);
+    let paused = world.read(&format!("pause {service} --reason life"))?;
+    let keeps_deadline = world.shape.layout == Layout::Pair
+        || !world.shape.lease && world.is_under(Condition::HardRpo);
+    if paused["fencer_disarmed"] != !keeps_deadline {
+        return Err(Stop::Wrong("effect", format!("the pause has answered {paused}")));
+    }
+
+    let mut machines = world.running();
+    machines.retain(|name| !keeps_deadline || *name != primary);
+    if pick % 2 == 1 && !keeps_deadline {
+        machines.extend(world.stage.lab().nodes.iter().map(|node| node.machine()));
+        machines.retain(|machine| !world.off.contains(machine));
+    }
+    for machine in &machines {
+        world.story.note(&format!("the unit of {machine} stops"));
+        world.off.insert(machine.clone());
+        world.stage.stop(machine, Signal::Terminate)?;
+    }
+    world.pass(AGENT_GRACE + Duration::from_millis(TTL_MS))?;
+    machines.iter().try_for_each(|machine| world.power_on(machine))?;
+    world.eventually("status says that the service takes writes", |world| {
+        world.health()["writes"] == "ok"
+    })?;
+
+    if !world.is_under(Condition::Paused) {
+        world.regent(&format!("resume {service} --reason life"))?;
+        // A failover that was due would begin within one lease.
+        world.pass(Duration::from_millis(TTL_MS))?;
+    }
+    world.effect("the primary's server has not restarted", |world| {
+        world.primaries() == [primary.clone()] && world.start_of(&primary) == started
+    })
 }
 
 /// The page "Upgrade": the nodes, then the agents.

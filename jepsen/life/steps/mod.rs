@@ -105,6 +105,7 @@ fn action(step: Step) -> fn(&mut World, u64) -> Done {
         Step::MinorUpgrade => hosts::minor_upgrade,
         Step::Reboot => hosts::reboot,
         Step::RestartAgents => hosts::restart_agents,
+        Step::StopAgents => hosts::stop_agents,
         Step::NewCertificates => hosts::new_certificates,
         Step::WrongKey => hosts::wrong_key,
         Step::NewAuthority => hosts::new_authority,

@@ -42,7 +42,7 @@ words! {
     MoveLeader ReplaceNode RestoreNodes RecoverQuorum SetTiming BindOperator PlanMaintenance
     Backup Restore RehearseRestore AbortRestore RestoreDrill Back Discard Verify
     LogicalUpgrade PhysicalUpgrade RehearseUpgrade
-    MinorUpgrade Reboot RestartAgents NewCertificates NewAuthority UpgradeRegent
+    MinorUpgrade Reboot RestartAgents StopAgents NewCertificates NewAuthority UpgradeRegent
     Migration WorkTable BulkLoad LongTransaction
     HandOver Refill Takeover PairMigration
 }
@@ -112,6 +112,7 @@ impl Step {
                     | PlanMaintenance
                     | Reboot
                     | RestartAgents
+                    | StopAgents
                     | NewAuthority
             ),
             HandOver | Refill | Takeover | PairMigration => is_pair,
