@@ -148,16 +148,14 @@ impl<'v> Health<'v> {
     }
 
     /// Whether the primary runs, but cannot open for clients because too few synchronous standbys stream from
-    /// it. That is so after a promotion or a restart, until the first commit returns (D8, E4).
+    /// it. That is so after a promotion, or a restart of the server or of its agent, until the first commit
+    /// returns (D8, E4).
     pub fn cannot_open(&self) -> bool {
         let (Some(seen), Some(set)) = (self.seen(self.primary), &self.role.set) else {
             return false;
         };
         let stream_count = set.members.iter().filter(|name| seen.feeds(name)).count();
-        seen.run == Run::Primary
-            && seen.serving != self.role.epoch
-            && !seen.may_have_clients
-            && stream_count < set.k as usize
+        seen.run == Run::Primary && seen.serving != self.role.epoch && stream_count < set.k as usize
     }
 
     /// Whether the primary could resign in a switchover now. It need not have opened for that.

@@ -79,7 +79,7 @@ impl Look<'_> {
     }
 
     /// An agent runs the checkpoint only while its primary serves, so a primary that cannot open would wait
-    /// forever. It has had no clients since its start, and little to write at its shutdown (D10).
+    /// forever. None of its commits can return, so a longer shutdown costs no writes (D10).
     fn skips_checkpoint(&self) -> bool {
         let waited = self.memory.plan.map(|(_, since)| self.view.now.since(since));
         waited >= Some(OPENS_WITHIN)

@@ -14,7 +14,7 @@ use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::Position;
-use crate::role::observe::Run;
+use crate::role::observe::{Probe, Run};
 use crate::spec::{Engine, OnViolation};
 use crate::state::role::plan;
 use crate::state::role::row::Approval;
@@ -32,7 +32,10 @@ impl<'l> Look<'l> {
     /// The approval request or the wait that replaces the fence. `None`: the failover may begin.
     pub(super) fn spare_running(&self, finding: &Finding) -> Option<Action> {
         let announced = plan::failover_of(self.view.state, self.name, self.role);
-        if announced.is_some_and(|(_, row)| !row.is_automatic()) || !self.still_runs(finding) {
+        let may_be_busy = self.is_silent_under_lease(finding) && self.last_ran();
+        if announced.is_some_and(|(_, row)| !row.is_automatic())
+            || !self.still_runs(finding) && !may_be_busy
+        {
             return None;
         }
         let what = format!("{}: {}", finding.verdict, finding.why);
@@ -41,6 +44,12 @@ impl<'l> Look<'l> {
             Action::Wait(format!("{what}; {NO_FAILOVER}{why}"))
         };
         let (to, why) = match self.obstacle()? {
+            _ if may_be_busy => {
+                return Some(Action::Wait(format!(
+                    "{what}; the server may only be busy, and its failover would not be automatic; \
+                     waiting for its agent until the lease ends"
+                )));
+            }
             Obstacle::Loss(to, why) => (to, why),
             Obstacle::NoCopy if self.heirs().next().is_none() => {
                 return Some(wait(self.beyond_scope()));
@@ -73,12 +82,14 @@ impl<'l> Look<'l> {
     ) -> Action {
         let (what, name) = (format!("{}: {}", finding.verdict, finding.why), self.name);
         let away = self.memory.candidate_away.take().unwrap_or(self.view.now);
-        if self.is_well_again(asked, finding.verdict == Verdict::Healthy) {
+        // A primary counts as healthy for the first seconds of each stall.
+        let report = self.role.holder.as_ref().and_then(|it| self.view.facts.of(self.name, it));
+        let answers =
+            report.is_some_and(|it| !matches!(it.observation.probe, Probe::Failed { .. }));
+        if self.is_well_again(asked, finding.verdict == Verdict::Healthy && answers) {
             return self.close(id, reason!(primary_is_back));
         }
-        // A silent host may be back before its lease ends, and no failover could finish before that.
-        let may_be_back = finding.verdict.is_silence() && self.role.lease.is_some();
-        let is_due = finding.verdict.calls_for_failover() && !may_be_back;
+        let is_due = finding.verdict.calls_for_failover() && !self.is_silent_under_lease(finding);
         if is_due && !self.still_runs(finding) {
             return self.close(id, reason!(primary_runs_no_more));
         }
@@ -125,17 +136,27 @@ impl<'l> Look<'l> {
         self.why_void(asked, candidate).or_else(|| asked.broken_by(candidate, holds, asked.loss))
     }
 
+    /// A busy server whose agent restarts looks like a silent host. It may be back before its lease ends, and
+    /// no failover could finish before that.
+    fn is_silent_under_lease(&self, finding: &Finding) -> bool {
+        finding.verdict.is_silence() && self.role.lease.is_some()
+    }
+
     /// Whether the primary is stalled, but could go on under its lease.
+    fn still_runs(&self, finding: &Finding) -> bool {
+        finding.verdict == Verdict::PrimaryStalled && self.last_ran()
+    }
+
+    /// Whether the primary ran at its last report, and has kept its lease.
     ///
     /// Only a server behind a driver qualifies, because it cannot be restarted (N2). PostgreSQL restarts on
     /// its own disk after the fence, which loses nothing and needs no approval.
-    fn still_runs(&self, finding: &Finding) -> bool {
+    fn last_ran(&self) -> bool {
         let (Some(holder), view) = (&self.role.holder, self.view) else { return false };
         // A new agent reports a server as starting until it has answered, which a busy one does not.
         let run = view.facts.of(self.name, holder).map(|fact| fact.observation.run);
         self.engine() == Engine::Driver
             && matches!(run, Some(Run::Primary | Run::Starting))
-            && finding.verdict == Verdict::PrimaryStalled
             && self.role.promoted.is_some()
             && !self.has_lapsed()
             && view.state.level() >= EVIDENCE_LEVEL

@@ -53,6 +53,19 @@ fn a_primary_that_never_opened_resigns_without_a_checkpoint() {
 }
 
 #[test]
+fn it_also_resigns_after_a_restart_of_its_agent_which_cannot_know_whether_it_has_clients() {
+    let mut bench = unopened();
+    announce(&mut bench, Some("c"));
+    for _ in 0..3_000 / TICK {
+        bench.now += TICK;
+        bench.says("b", |seen| seen.may_have_clients = true);
+        bench.says("c", |_| {});
+        bench.decide_and_apply();
+    }
+    assert!(bench.role().fence.is_some(), "{:#?}", bench.lines);
+}
+
+#[test]
 fn an_open_primary_without_standbys_still_runs_its_checkpoint() {
     let mut bench = Bench::established(two_regions());
     bench.cut(&["b"], true, 10_000);

@@ -90,6 +90,18 @@ fn the_request_about_a_busy_primary_is_withdrawn_as_soon_as_no_standby_reports()
 }
 
 #[test]
+fn a_denial_survives_a_short_recovery_although_the_next_stall_counts_only_after_10_s() {
+    let mut rig = busy(EVIDENCE_LEVEL, |_| {});
+    assert_eq!(rig.bench.vote("bob", Say::No), "");
+    rig.bench.proposals();
+    rig.hosts[0].busy_until = 1;
+    rig.run(1_000);
+    rig.hosts[0].busy_until = u64::MAX;
+    rig.run(15_000);
+    assert_eq!(rig.bench.proposals(), [""; 0]);
+}
+
+#[test]
 fn a_denial_survives_a_short_silence_a_short_recovery_and_a_restart_of_the_agent() {
     let is_silent: fn(&mut Rig) = |rig| {
         rig.hosts[0].cut_until = rig.bench.now + 1_400;
@@ -114,6 +126,18 @@ fn a_denial_survives_a_short_silence_a_short_recovery_and_a_restart_of_the_agent
         closed.extend(rig.bench.proposals().into_iter().map(|it| (at, it)));
     }
     assert_eq!(closed, []);
+}
+
+#[test]
+fn a_busy_primary_whose_agent_falls_silent_is_fenced_only_when_its_lease_has_ended() {
+    for (silent_ms, is_fenced) in [(1_400, false), (5_000, true)] {
+        let mut rig = Rig::at_level(declared(Engine::Driver), EVIDENCE_LEVEL);
+        (rig.hosts[0].busy_until, rig.starves) = (u64::MAX, true);
+        rig.run(5_000);
+        rig.hosts[0].cut_until = rig.bench.now + silent_ms;
+        rig.run(silent_ms);
+        assert_eq!(rig.bench.role().fence.is_some(), is_fenced, "{:#?}", rig.bench.lines);
+    }
 }
 
 #[test]
