@@ -43,7 +43,7 @@ impl<'l> Look<'l> {
             let why = reason!(running_primary_kept, why, service = self.name);
             Action::Wait(format!("{what}; {NO_FAILOVER}{why}"))
         };
-        let (to, why) = match self.obstacle()? {
+        let (to, why) = match self.obstacle(finding)? {
             _ if may_be_busy => {
                 return Some(Action::Wait(format!(
                     "{what}; the server may only be busy, and its failover would not be automatic; \
@@ -99,7 +99,7 @@ impl<'l> Look<'l> {
                 denied.by
             ));
         }
-        let why = match self.obstacle() {
+        let why = match self.obstacle(finding) {
             _ if self.role.paused.is_some() => Some(reason!(service_paused)),
             // An approval would now kill the only copy.
             Some(Obstacle::NoCopy) => Some(reason!(no_other_copy)),
@@ -163,7 +163,7 @@ impl<'l> Look<'l> {
             && !leaves_out(Mutant::RunningPrimaryAsks)
     }
 
-    fn obstacle(&self) -> Option<Obstacle<'l>> {
+    fn obstacle(&self, finding: &Finding) -> Option<Obstacle<'l>> {
         let case = self.case(None)?;
         let heirs = self.heirs().filter(|one| self.can_write(&one.name));
         let placed = heirs.filter_map(|one| Some((one, self.received(&one.name)?)));
@@ -173,7 +173,8 @@ impl<'l> Look<'l> {
             let accepts = case.policy.loss_bound.on_violation == OnViolation::Accept;
             return (!accepts).then_some(Obstacle::NoCopy);
         };
-        case.excess_before_fence(&best.name, own).map(|why| Obstacle::Loss(&best.name, why))
+        let excess = case.excess_before_fence(&best.name, own, finding.verdict.is_silence());
+        excess.map(|why| Obstacle::Loss(&best.name, why))
     }
 
     fn received(&self, name: &InstanceName) -> Option<Position> {

@@ -144,11 +144,13 @@ impl Case<'_> {
     }
 
     /// H11: why the loss bound would not allow a failover to `candidate`, whose data reaches to `held`, even
-    /// if the holder stopped before its next renewal. `None`: the bound may allow it.
+    /// if the holder stopped before its next renewal. A holder whose agent `is_silent` may not stop before its
+    /// lease ends. `None`: the bound may allow it.
     pub(crate) fn excess_before_fence(
         &self,
         candidate: &InstanceName,
         held: Position,
+        is_silent: bool,
     ) -> Option<Reason> {
         let bound = &self.policy.loss_bound;
         if Extent::of(held) == Extent::Empty {
@@ -158,8 +160,11 @@ impl Case<'_> {
             return None;
         }
         let last = self.last().filter(|last| last.epoch == self.role.epoch)?;
-        let next = Micros::from_ms(TtlAsk::default_interval_ms(last.ttl_ms));
-        let usual = self.lacks_by(Some(last.report.sent.plus(next)), &held);
+        let stops_after = match is_silent {
+            true => Rules::LAW.short(last.ttl_ms),
+            false => Micros::from_ms(TtlAsk::default_interval_ms(last.ttl_ms)),
+        };
+        let usual = self.lacks_by(Some(last.report.sent.plus(stops_after)), &held);
         let loss = self.or_witnessed(usual, candidate, Some(held));
         let has_too_many_bytes = loss.bytes.is_some_and(|it| it > bound.max_bytes);
         (loss.ms.is_none_or(|ms| ms > bound.max_ms) || has_too_many_bytes)

@@ -130,10 +130,13 @@ fn a_denial_survives_a_short_silence_a_short_recovery_and_a_restart_of_the_agent
 
 #[test]
 fn a_busy_primary_whose_agent_falls_silent_is_fenced_only_when_its_lease_has_ended() {
-    for (silent_ms, is_fenced) in [(1_400, false), (5_000, true)] {
+    // After a stall of 2 s, the loss exceeds the bound only because a silent agent stops its server late.
+    for (busy_ms, silent_ms, is_fenced) in
+        [(5_000, 1_400, false), (2_000, 1_400, false), (5_000, 5_000, true)]
+    {
         let mut rig = Rig::at_level(declared(Engine::Driver), EVIDENCE_LEVEL);
         (rig.hosts[0].busy_until, rig.starves) = (u64::MAX, true);
-        rig.run(5_000);
+        rig.run(busy_ms);
         rig.hosts[0].cut_until = rig.bench.now + silent_ms;
         rig.run(silent_ms);
         assert_eq!(rig.bench.role().fence.is_some(), is_fenced, "{:#?}", rig.bench.lines);
