@@ -144,8 +144,8 @@ impl Case<'_> {
     }
 
     /// H11: why the loss bound would not allow a failover to `candidate`, whose data reaches to `held`, even
-    /// if the holder stopped before its next renewal. A holder whose agent `is_silent` may not stop before its
-    /// lease ends. `None`: the bound may allow it.
+    /// if the holder stopped before its next renewal. A holder whose agent `is_silent` may not stop before
+    /// its lease ends. `None`: the bound may allow it.
     pub(crate) fn excess_before_fence(
         &self,
         candidate: &InstanceName,
