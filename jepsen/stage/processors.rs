@@ -28,7 +28,7 @@ impl Ticks {
     pub fn until(self, later: Self) -> String {
         let all = later.all.saturating_sub(self.all).max(1);
         format!(
-            " (processor time: {} % idle, {} % taken by the host)",
+            " (CPU time: {} % idle, {} % taken by the host)",
             100 * later.idle.saturating_sub(self.idle) / all,
             100 * later.stolen.saturating_sub(self.stolen) / all
         )
@@ -43,7 +43,7 @@ mod tests {
     fn the_shares_are_those_between_two_readings() {
         let first = Ticks::parse("cpu  100 0 100 900 0 0 0 7 0 0\ncpu0 1 2").expect("ticks");
         let later = Ticks::parse("cpu  200 0 140 906 4 0 0 57 80 0\ncpu0 1 2").expect("ticks");
-        assert_eq!(first.until(later), " (processor time: 5 % idle, 25 % taken by the host)");
+        assert_eq!(first.until(later), " (CPU time: 5 % idle, 25 % taken by the host)");
         assert!(Ticks::parse("cpu  1 2 3 4\ncpu0 1 2 3 4").is_none());
         assert!(Ticks::now().is_some());
     }
