@@ -96,6 +96,7 @@ impl World<'_> {
             self.application.parts.iter().map(|it| ledger.longest_pause_ms(*it, from_ms, to_ms));
         let paused_ms = pauses.max().unwrap_or(0);
         self.story.note(&format!("writes paused for {paused_ms} ms"));
+        self.judge_prediction(paused_ms);
         if let Some(allowed_ms) = allowed_ms.filter(|allowed_ms| paused_ms > *allowed_ms) {
             let busy =
                 ticks.zip(Ticks::now()).map(|(first, last)| first.until(last)).unwrap_or_default();

@@ -12,6 +12,7 @@ mod conditions;
 mod draw;
 mod ending;
 mod following;
+mod forecast;
 mod hosts;
 mod judge;
 mod live;

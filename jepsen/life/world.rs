@@ -62,6 +62,8 @@ pub struct Current {
     pub may_refuse: &'static [&'static str],
     /// The step answers approval requests itself.
     pub answers: bool,
+    /// What Regent has predicted for it.
+    pub prediction: Option<super::forecast::Prediction>,
 }
 
 /// One life in progress.

@@ -346,6 +346,16 @@ pub enum Mutant {
     SameLock,
     /// F7: a restart of the container turns a doubt about an earlier fencer into a proof.
     DoubtPassesOn,
+    /// The forecast ignores the coordinators on a host that stops.
+    ForecastSeesHosts,
+    /// The forecast counts on a standby that does not stream.
+    ForecastSeesStreams,
+    /// The forecast ignores the replay that precedes a new stream.
+    ForecastSeesReplay,
+    /// The forecast ignores a hard RPO.
+    ForecastSeesRpo,
+    /// The forecast expects a hold to outlive its witnesses.
+    ForecastSeesWitnesses,
 }
 
 mod lists;

@@ -45,6 +45,7 @@ pub fn reboot(world: &mut World, pick: u64) -> Done {
     let name = choose(&world.running(), pick).doing("find an instance")?;
     world.needs_level(STOP_CHECK)?;
     world.regent(&format!("wait {} --can-stop {name} --allow pause --within 5s", world.service))?;
+    world.predict_reboot(&name);
     let agent = world.stage.first_process(&name).doing("find the agent")?;
     let stays_down = world.is_under(Condition::Paused) && world.primary()? == name;
     world.off.insert(name.clone());

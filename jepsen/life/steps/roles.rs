@@ -27,6 +27,7 @@ pub fn switch_over(world: &mut World, pick: u64) -> Done {
     let old = world.primary()?;
     let wanted = if pick.is_multiple_of(2) { None } else { Some(world.standby(pick / 2)?) };
     let to = wanted.as_ref().map(|name| format!("--to {name}")).unwrap_or_default();
+    world.predict(&format!("switchover {} {to} --dry-run", world.service));
     world.regent(&format!("switchover {} {to} --wait --reason life", world.service))?;
     has_moved(world, &old, wanted.as_deref())
 }
@@ -41,6 +42,7 @@ pub fn schedule(world: &mut World, _: u64) -> Done {
 
 pub fn fail_over(world: &mut World, _: u64) -> Done {
     let old = world.primary()?;
+    world.predict(&format!("failover {} --dry-run", world.service));
     world.regent(&format!("failover {} --yes --wait --reason life", world.service))?;
     has_moved(world, &old, None)
 }
@@ -51,8 +53,9 @@ pub fn lose_host(world: &mut World, _: u64) -> Done {
     let forecast =
         world.glance(&format!("status {}", world.service))["health"][0]["next_failover"].take();
     world.story.note(&format!("status: {}", forecast["text"]));
+    let is_promised = world.predict(&format!("simulate {} --host-down {old}", world.service));
     world.power_off(&old)?;
-    let (lost_ms, has_spare) = (unix_ms(), world.shape.has_spare());
+    let (lost_ms, has_spare) = (unix_ms(), is_promised || world.shape.has_spare());
     world.within(if has_spare { AWAY } else { BRIEFLY }, |world| {
         world.writes_since(lost_ms) && !world.primaries().is_empty()
     })?;
@@ -122,6 +125,7 @@ pub fn crash(world: &mut World, pick: u64) -> Done {
     } else {
         world.primary()?
     };
+    world.predict(&format!("simulate {} --crash {name}", world.service));
     let postmaster = world.stage.processes(&name, Part::Postmaster).pop();
     world.story.note(&format!("the postmaster of {name} is killed"));
     postmaster.ok_or(Stop::Skipped("PostgreSQL does not run"))?.signal(Signal::Kill)?;

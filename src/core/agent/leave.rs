@@ -5,7 +5,7 @@ use crate::role::observe::Run;
 use crate::time::Micros;
 
 /// The leader announces a switchover within this time, or cannot.
-const ANNOUNCED_WITHIN: Micros = Micros::from_ms(3_000);
+pub const ANNOUNCED_WITHIN: Micros = Micros::from_ms(3_000);
 /// The longest wait for a role change. systemd allows 90 s for the whole stop.
 const CHANGE_WITHIN: Micros = Micros::from_ms(40_000);
 /// The longest time until a primary has stopped.

@@ -391,8 +391,13 @@ fn may_lose(
     }
     health.can_switch(to)?;
     let degrades = unprotected && spec.policy.on_too_few_sync == TooFewSync::Degrade;
-    if !degrades && !health.has_standbys(to, |name| !is_lost(name)) {
-        return Err(reason!(lacks_standbys_outside, to, area));
+    // The drill stops only the instances of the area, and none of its coordinators.
+    let events = [Event::Down(area.clone()), Event::Promoted(to.clone())];
+    let forecast = Forecaster::new(view, &events, &[], None).of(&spec.name);
+    match forecast.blocker {
+        Some(why) if why != reason!(blocked_by_sync_set) => return Err(why),
+        None if degrades || !forecast.degrades => {}
+        _ => return Err(reason!(lacks_standbys_outside, to, area)),
     }
     let annex = view.state.annexes().get(&spec.name).cloned().unwrap_or_default();
     let mut lost = spec.instances.iter().map(|one| &one.name).filter(|name| is_lost(name));
@@ -412,7 +417,7 @@ fn begin(health: &Health<'_>, step: &Step, instance: InstanceName) -> Result<Tur
     // No fence hook is counted on: a drill must not switch a host off.
     let foresee = |events: &[Event], fates: &[Fate]| {
         let it = Forecaster::new(health.view, events, &[], None).of(&health.spec.name);
-        if fates.contains(&it.fate) && it.loss == Loss::NOTHING && it.takes_writes {
+        if fates.contains(&it.fate) && it.loss == Loss::NOTHING && it.takes_writes() {
             return Ok(it.to_string());
         }
         Err(it

@@ -3,7 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use super::replay::Pace;
+use super::replay::{Pace, ReplayTime, Standstill};
+use super::streams::LAGGING_BYTES;
 use crate::agent::calm::{BEAT, CALL_WITHIN, SILENT_AFTER, STANDBY_REST};
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::role::lineage::Extent;
@@ -41,6 +42,8 @@ struct Known {
     instances: BTreeMap<InstanceName, Fact>,
     /// The standbys that have WAL to replay.
     replays: BTreeMap<InstanceName, Pace>,
+    /// The same standbys, and those with a small backlog.
+    standstills: BTreeMap<InstanceName, Standstill>,
     /// See [`Facts::commits_wait`].
     commits_wait: BTreeMap<InstanceName, bool>,
     /// The last known position of each server whose newest report has none.
@@ -131,6 +134,18 @@ impl Facts {
         self.rows.get(service)?.replays.get(instance)?.time_ms(bytes)
     }
 
+    /// The same time for a forecast, which must tell a short replay from one that may never end.
+    pub(super) fn replay_time(&self, service: &ServiceName, instance: &InstanceName) -> ReplayTime {
+        let standstill = self.rows.get(service).and_then(|known| known.standstills.get(instance));
+        let bytes = self.of(service, instance).map_or(0, |fact| fact.observation.replay_lag_bytes);
+        match (self.replay_ms(service, instance), standstill) {
+            // One record can take many seconds, so an earlier rate is still the best estimate.
+            (Some(ms), _) => ReplayTime::Ms(ms),
+            (None, Some(it)) if it.has_stalled || bytes >= LAGGING_BYTES => ReplayTime::Unknown,
+            (None, _) => ReplayTime::Ms(0),
+        }
+    }
+
     /// When this leader first heard of the newest WAL position of an instance. `None`: it has not seen that
     /// position advance.
     pub fn advanced_at(&self, service: &ServiceName, instance: &InstanceName) -> Option<Reading> {
@@ -177,6 +192,10 @@ impl Facts {
         match Pace::after(known.replays.get(instance), &observation, heard) {
             Some(pace) => drop(known.replays.insert(instance.clone(), pace)),
             None => drop(known.replays.remove(instance)),
+        }
+        match Standstill::after(known.standstills.get(instance), &observation, heard) {
+            Some(standstill) => drop(known.standstills.insert(instance.clone(), standstill)),
+            None => drop(known.standstills.remove(instance)),
         }
         let is_news = match known.instances.get_mut(instance) {
             Some(fact) if fact.heard.since(heard) > Micros(0) => false,

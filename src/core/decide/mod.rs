@@ -23,7 +23,7 @@ pub mod pointless;
 mod replay;
 pub mod roles;
 pub mod schedule;
-mod stops;
+mod streams;
 pub mod summary;
 pub mod verify;
 mod view;

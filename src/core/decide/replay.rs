@@ -10,6 +10,42 @@ const LEAST_MS: u64 = 1_000;
 /// The rate is that of the last one or two such periods. One record can take PostgreSQL many seconds.
 const PERIOD_MS: u64 = 30_000;
 
+/// A replay that has not advanced for this long, although there is WAL to replay, has stalled.
+const STALLED_AFTER_MS: u64 = 2_000;
+
+/// How long a standby needs for the WAL that it has received and not replayed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ReplayTime {
+    /// So many milliseconds at its recent rate.
+    Ms(u64),
+    /// Its replay has stalled, or it has a large backlog and no rate yet.
+    Unknown,
+}
+
+/// A standby that has a backlog of any size, since its replay last advanced.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Standstill {
+    replayed: Mark,
+    received: u64,
+    pub has_stalled: bool,
+}
+
+impl Standstill {
+    /// The state after this report; `None`: the instance has no backlog.
+    pub fn after(before: Option<&Self>, seen: &Observation, heard: Reading) -> Option<Self> {
+        let is_behind = seen.run == Run::Standby && seen.replay_lag_bytes > 0 && !seen.is_delayed();
+        let received = seen.position.filter(|_| is_behind)?.end.0;
+        let replayed = received.saturating_sub(seen.replay_lag_bytes);
+        let Some(before) = before.filter(|it| replayed <= it.replayed.0) else {
+            return Some(Self { replayed: (replayed, heard), received, has_stalled: false });
+        };
+        // The WAL of an idle stream can end inside a record, which cannot be replayed.
+        let has_work = received > before.received || seen.replay_lag_bytes >= LEAST_BYTES;
+        let has_stalled = has_work && heard.since(before.replayed.1).as_ms() >= STALLED_AFTER_MS;
+        Some(Self { has_stalled, ..*before })
+    }
+}
+
 /// A replayed position, and when it was reported.
 type Mark = (u64, Reading);
 

@@ -162,6 +162,15 @@ impl Mutant {
         Self::UnknownFirstAsks,
     ];
 
+    /// The facts without which the simulator finds an optimistic forecast (`tests/sim/databases/predictions.rs`).
+    pub const OF_THE_FORECAST: [Self; 5] = [
+        Self::ForecastSeesHosts,
+        Self::ForecastSeesStreams,
+        Self::ForecastSeesReplay,
+        Self::ForecastSeesRpo,
+        Self::ForecastSeesWitnesses,
+    ];
+
     /// The rules that tests of a real container's fencer notice (`fencer/tests/mutants.rs`).
     pub const OF_THE_CONTAINER: [(Self, &'static str); 3] = [
         (Self::KeeperFindsNone, "keeper-finds-none"),

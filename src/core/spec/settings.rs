@@ -111,6 +111,13 @@ impl Settings {
         self.instances.iter().filter(|(_, own)| own.never_sync).map(|(name, _)| name).collect()
     }
 
+    /// Whether this instance is declared as a delayed standby.
+    pub fn delays(&self, instance: &InstanceName) -> bool {
+        const DELAY: &str = "recovery_min_apply_delay";
+        let own = self.instances.get(instance).and_then(|own| own.parameters.get(DELAY));
+        own.or_else(|| self.parameters.get(DELAY)).is_some_and(|it| it != "0")
+    }
+
     /// The instances that new copies are made from.
     pub fn clone_sources(&self) -> impl Iterator<Item = &InstanceName> {
         self.instances.iter().filter(|(_, own)| own.clone_source).map(|(name, _)| name)

@@ -2,20 +2,16 @@
 
 use std::sync::Arc;
 
-use regent_core::authz::{Principal, Verb};
+use regent_core::authz::Verb;
 use regent_core::calendar::{DAY_MS, Span};
 use regent_core::command::{ClusterCommand, Command, DrillCommand};
-use regent_core::decide::forecast::{Event, Fate, Forecaster};
-use regent_core::decide::roles::View;
-use regent_core::id::{Nonce, Revision, ServiceName};
+use regent_core::id::{Nonce, Revision};
 use regent_core::spec::ServiceSpec;
 use regent_core::state::State;
 use regent_core::state::bindings::Resource;
 use regent_core::time::WallMs;
 use regent_rpc::convert::common::{positive, service_name};
-use regent_rpc::convert::drills::{
-    drill_out, events_in, forecast_out, measured_in, plan_in, recovery_out, tier_in,
-};
+use regent_rpc::convert::drills::{drill_out, measured_in, plan_in, recovery_out, tier_in};
 use regent_rpc::convert::{Invalid, status};
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::drill_service_server::DrillService;
@@ -24,13 +20,11 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
+use super::forecasts::{check_shutdown, preview, simulate};
 use super::operation::{OperationHandler, reason};
 use super::page::page;
 use crate::context::NodeContext;
 use crate::error_status::RETRY_AFTER;
-
-/// Services of one call of `Simulate`. Each takes up to some milliseconds.
-const FORECASTS_AT_ONCE: usize = 100;
 
 type Answer<T> = Result<Response<T>, Status>;
 
@@ -60,85 +54,11 @@ impl DrillHandler {
 }
 
 /// The service of this name, or all for an empty one.
-fn services<'s>(state: &'s State, name: &str) -> Result<Vec<&'s ServiceSpec>, Status> {
+pub(super) fn services<'s>(state: &'s State, name: &str) -> Result<Vec<&'s ServiceSpec>, Status> {
     match state.services().get(name) {
         Some(row) => Ok(vec![&row.spec]),
         None if name.is_empty() => Ok(state.services().values().map(|row| &row.spec).collect()),
         None => Err(status::not_found("service", name)),
-    }
-}
-
-/// Works on copies, so that no lock is held while it computes.
-fn simulate(
-    context: &NodeContext,
-    request: &v1::SimulateRequest,
-) -> Result<v1::SimulateResponse, Status> {
-    let (events, names): (Vec<_>, Vec<_>) = events_in(request)?.into_iter().unzip();
-    let (voters, state) = (context.placed_voters(), context.state.read().clone());
-    let facts = context.observations.facts().clone();
-    let (skew, now, wall) = (context.comparison.skew(), context.clock.now(), context.clock.wall());
-    let specs = services(&state, &request.service)?;
-    let hits = |event: &Event, spec: &ServiceSpec| spec.instances.iter().any(|one| event.hits(one));
-    for (event, name) in events.iter().zip(names) {
-        let has_voter =
-            matches!(event, Event::Down(area) if voters.iter().any(|it| area.holds(&it.place)));
-        if !has_voter && !specs.iter().any(|spec| hits(event, spec)) {
-            return Err(Invalid::new(
-                "faults",
-                format!("no instance matches {name}"),
-                "see `regent services show`",
-            )
-            .into());
-        }
-    }
-    let (view, hooks) =
-        (View { state: &state, facts: &facts, term: None, skew, now, wall }, &context.config.hooks);
-    let mut forecaster = Forecaster::new(
-        &view,
-        &events,
-        &voters,
-        (!hooks.fence.is_empty()).then_some(hooks.timeout_ms),
-    );
-    let nodes_keep_majority = forecaster.has_majority();
-    let mut hit = specs.into_iter().filter(|spec| {
-        spec.name.as_str() > request.after.as_str()
-            && (!nodes_keep_majority || events.iter().any(|event| hits(event, spec)))
-    });
-    let forecasts = hit
-        .by_ref()
-        .take(FORECASTS_AT_ONCE)
-        .map(|spec| forecast_out(&spec.name, forecaster.of(&spec.name)))
-        .collect();
-    Ok(v1::SimulateResponse {
-        stamp: Some(context.stamp(&state, 0)),
-        nodes_keep_majority,
-        forecasts,
-        more: hit.next().is_some(),
-    })
-}
-
-/// Plays a role change on a copy of the state.
-fn preview(
-    context: &NodeContext,
-    service: &ServiceName,
-    (by, command): (Principal, Command),
-) -> v1::PreviewRoleChangeResponse {
-    let (state, facts) = (context.state.read().clone(), context.observations.facts().clone());
-    let (skew, now, wall) = (context.comparison.skew(), context.clock.now(), context.clock.wall());
-    let (view, hooks) =
-        (View { state: &state, facts: &facts, term: None, skew, now, wall }, &context.config.hooks);
-    let hook_ms = (!hooks.fence.is_empty()).then_some(hooks.timeout_ms);
-    let forecast = Forecaster::new(&view, &[], &[], hook_ms).of_request(service, by, command);
-    let is_in_vain = matches!(forecast.fate, Fate::Stays | Fate::Stuck);
-    let missed = forecast
-        .miss
-        .as_ref()
-        .map(ToString::to_string)
-        .or_else(|| is_in_vain.then(|| forecast.to_string()));
-    v1::PreviewRoleChangeResponse {
-        stamp: Some(context.stamp(&state, 0)),
-        missed: missed.unwrap_or_default(),
-        forecast: Some(forecast_out(service, forecast)),
     }
 }
 
@@ -193,6 +113,24 @@ impl DrillService for DrillHandler {
         let answer = regent_tasks::spawn_blocking(move || {
             let _turn = turn;
             simulate(&context, request.get_ref())
+        });
+        answer.await.map_err(|_| Status::internal("the simulation has failed"))?.map(Response::new)
+    }
+
+    async fn check_shutdown(
+        &self,
+        request: Request<v1::CheckShutdownRequest>,
+    ) -> Answer<v1::CheckShutdownResponse> {
+        let caller =
+            self.context.admit(&request, Verb::OperationsRead, &request.get_ref().service)?;
+        if !self.context.leadership.is_here() {
+            return Err(status::not_leader(self.context.leadership.now(), RETRY_AFTER));
+        }
+        let (turn, context) = (self.simulation.clone().lock_owned().await, self.context.clone());
+        self.context.reads.linearizable(caller.until).await?;
+        let answer = regent_tasks::spawn_blocking(move || {
+            let _turn = turn;
+            check_shutdown(&context, &caller.principal, request.get_ref())
         });
         answer.await.map_err(|_| Status::internal("the simulation has failed"))?.map(Response::new)
     }

@@ -15,6 +15,7 @@ pub mod doctor;
 pub mod drills;
 pub mod election;
 mod ended;
+mod forecasts;
 pub mod forwarded;
 pub mod gate;
 pub mod guard;

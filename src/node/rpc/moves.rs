@@ -23,6 +23,7 @@ use tonic::{Request, Response, Status};
 
 use super::operation::{past_freeze, reason};
 use crate::context::NodeContext;
+use crate::error_status::RETRY_AFTER;
 
 /// Votes of one call that are proposed at the same time.
 const VOTES_AT_ONCE: usize = 64;
@@ -66,12 +67,20 @@ impl MoveHandler {
 
     async fn show(&self, id: u64, until: Instant) -> Answer<v1::MoveResponse> {
         self.0.reads.linearizable(until).await?;
-        let (voters, state) = (self.0.placed_voters(), self.0.state.read());
+        // Only the leader has the agents' reports, which the forecast needs.
+        if !self.0.leadership.is_here() {
+            return Err(status::not_leader(self.0.leadership.now(), RETRY_AFTER));
+        }
+        let (voters, term) = (self.0.placed_voters(), self.0.leadership.status().term);
+        let left = self.0.with_view(term, |view| {
+            let wish = &find(view.state, id)?.wish;
+            Ok::<_, Status>(match wish.kind {
+                MoveKind::Failback => Vec::new(),
+                MoveKind::Planned | MoveKind::Forced => plan::left(&wish.area, view, &voters),
+            })
+        })?;
+        let state = self.0.state.read();
         let (row, known) = (find(&state, id)?, self.known(&state));
-        let left = match row.wish.kind {
-            MoveKind::Failback => Vec::new(),
-            MoveKind::Planned | MoveKind::Forced => plan::left(&row.wish.area, &known, &voters),
-        };
         let shown = v1::Move {
             steps: steps_out(&state, row, &known),
             left,

@@ -37,7 +37,8 @@ impl NodeContext {
         };
         let states = health.instances.iter().map(|it| it.state.as_str());
         let codes = health.problems.iter().map(|it| it.code.as_str());
-        let facts = Vec::from_iter(states.chain(codes)).join(" ");
+        let absent = self.placed_voters().iter().filter(|it| !it.is_current && !it.leads).count();
+        let facts = format!("{} {absent}", Vec::from_iter(states.chain(codes)).join(" "));
         let mut recent = self.doctor.next_failovers.0.lock().await;
         recent.retain(|name, (at, of, _)| {
             at.elapsed() < SHARED_FOR && (*name != service || *of == facts)
@@ -51,12 +52,11 @@ impl NodeContext {
     }
 
     fn foresee(&self, term: u64, service: &ServiceName) -> Option<NextFailover> {
-        let state = self.state.read().clone();
+        let (voters, state) = (self.placed_voters(), self.state.read().clone());
         // The clock is read first, or a slow copy would make the reports look old.
         let (skew, now, wall) = (self.comparison.skew(), self.clock.now(), self.clock.wall());
         let facts = self.observations.facts().only_of(service);
         let view = View { state: &state, facts: &facts, term: Some(term), skew, now, wall };
-        let hooks = &self.config.hooks;
-        NextFailover::of(&view, service, (!hooks.fence.is_empty()).then_some(hooks.timeout_ms))
+        NextFailover::of(&view, service, &voters, self.fence_hook_ms())
     }
 }

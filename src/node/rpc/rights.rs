@@ -44,8 +44,8 @@ pub fn verb_of(path: &str) -> Option<Verb> {
             _ => Verb::OperationsRun,
         },
         "regent.v1.WindowService" | "regent.v1.DrillService" => match method {
-            "ListWindows" | "Simulate" | "PreviewRoleChange" | "ShowDrill" | "ListDrills"
-            | "ShowRecovery" => Verb::OperationsRead,
+            "ListWindows" | "Simulate" | "PreviewRoleChange" | "CheckShutdown" | "ShowDrill"
+            | "ListDrills" | "ShowRecovery" => Verb::OperationsRead,
             "SetTargets" => Verb::ServicesWrite,
             _ => Verb::OperationsRun,
         },

@@ -1,6 +1,6 @@
 //! Drills, forecasts and recovery figures, for the wire.
 
-use regent_core::decide::forecast::{Event, Forecast};
+use regent_core::decide::forecast::{Event, Forecast, StopVerdict};
 use regent_core::drill::{
     Extent, Fault, Guards, Lost, MAX_CUT_SECONDS, Measured, Plan, Step, Targets,
     USUAL_ANSWER_SECONDS,
@@ -288,14 +288,11 @@ pub fn forecast_out(service: &ServiceName, forecast: Forecast) -> v1::Forecast {
         service: service.to_string(),
         outcome: forecast.fate.as_str().to_owned(),
         summary: forecast.to_string(),
-        candidates: forecast
-            .candidate
-            .iter()
-            .chain(&forecast.equals)
-            .map(ToString::to_string)
-            .collect(),
+        candidates: forecast.primaries().map(ToString::to_string).collect(),
         loss: Some(v1::Loss { ms: forecast.loss.ms, bytes: forecast.loss.bytes }),
-        takes_writes: forecast.takes_writes,
+        takes_writes: forecast.takes_writes(),
+        pause_ms: forecast.pause_ms,
+        blocker: forecast.blocker.as_ref().map(ToString::to_string).unwrap_or_default(),
         doubt: forecast.doubt.as_ref().map(ToString::to_string).unwrap_or_default(),
         question: forecast.question.as_ref().map(approval_out),
         plan: forecast
@@ -303,6 +300,17 @@ pub fn forecast_out(service: &ServiceName, forecast: Forecast) -> v1::Forecast {
             .into_iter()
             .map(|(after_ms, text)| v1::forecast::Line { after_ms, text })
             .collect(),
+    }
+}
+
+/// The stop check for one service on a host, or for the coordinators.
+pub fn stop_verdict_out(verdict: &StopVerdict) -> v1::check_shutdown_response::Verdict {
+    v1::check_shutdown_response::Verdict {
+        service: verdict.service.as_ref().map(ToString::to_string).unwrap_or_default(),
+        instances: verdict.instances.iter().map(ToString::to_string).collect(),
+        stop: verdict.answer.word().to_owned(),
+        why: super::reason::reason_out(&verdict.why),
+        has_primary: verdict.has_primary,
     }
 }
 

@@ -73,14 +73,9 @@ pub fn next_failover_out(
     wire::NextFailover {
         what: reason_out(what),
         outcome: forecast.fate.as_str().to_owned(),
-        candidates: forecast
-            .candidate
-            .iter()
-            .chain(&forecast.equals)
-            .map(ToString::to_string)
-            .collect(),
+        candidates: forecast.primaries().map(ToString::to_string).collect(),
         loss_ms: forecast.loss.ms,
-        takes_writes: forecast.takes_writes && forecast.doubt.is_none(),
+        takes_writes: forecast.takes_writes() && forecast.doubt.is_none(),
         replay_ms: forecast.replay.as_ref().map_or(0, |(_, ms)| *ms),
         checked_ms: *checked_ms,
     }

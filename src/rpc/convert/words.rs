@@ -148,6 +148,7 @@ macro_rules! accessors {
 accessors! {
     health::Exposure { kind: ExposureKind }
     health::Instance { state: Option<InstanceState>, stop: Stop }
+    v1::check_shutdown_response::Verdict { stop: Stop }
     v1::Condition { kind: Option<ConditionKind> }
     v1::Cutover { state: CutoverState }
     v1::CutoverStage { name: Option<CutoverStage> }

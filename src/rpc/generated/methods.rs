@@ -179,6 +179,9 @@ pub const SIMULATE: Method<v1::SimulateRequest, v1::SimulateResponse> =
 /// `DrillService.PreviewRoleChange`.
 pub const PREVIEW_ROLE_CHANGE: Method<v1::PreviewRoleChangeRequest, v1::PreviewRoleChangeResponse> =
     Method::new("/regent.v1.DrillService/PreviewRoleChange");
+/// `DrillService.CheckShutdown`.
+pub const CHECK_SHUTDOWN: Method<v1::CheckShutdownRequest, v1::CheckShutdownResponse> =
+    Method::new("/regent.v1.DrillService/CheckShutdown");
 /// `DrillService.BeginDrill`.
 pub const BEGIN_DRILL: Method<v1::BeginDrillRequest, v1::DrillResponse> =
     Method::new("/regent.v1.DrillService/BeginDrill");

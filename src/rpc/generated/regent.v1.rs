@@ -8995,6 +8995,54 @@ pub struct PreviewRoleChangeResponse {
     #[prost(string, tag = "3")]
     pub missed: ::prost::alloc::string::String,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckShutdownRequest {
+    /// The host's `locality.host`. Region and zone may be empty.
+    #[prost(message, optional, tag = "1")]
+    pub host: ::core::option::Option<Locality>,
+    /// Instead of `host`: the host of this instance. Only this service and the coordinators are checked then.
+    #[prost(string, tag = "2")]
+    pub service: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub instance: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CheckShutdownResponse {
+    #[prost(message, optional, tag = "1")]
+    pub stamp: ::core::option::Option<Stamp>,
+    /// One for the coordinators if the host matters to them, and one for each affected service.
+    #[prost(message, repeated, tag = "2")]
+    pub verdicts: ::prost::alloc::vec::Vec<check_shutdown_response::Verdict>,
+    /// The host's name. Empty: the instance declares none.
+    #[prost(string, tag = "3")]
+    pub host: ::prost::alloc::string::String,
+    /// The other services with an instance on the host, which were not checked.
+    #[prost(string, repeated, tag = "4")]
+    pub unchecked_services: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The voters and the instances ("service/instance") that may be on the host, because they declare none.
+    #[prost(string, repeated, tag = "5")]
+    pub unplaced: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Nested message and enum types in `CheckShutdownResponse`.
+pub mod check_shutdown_response {
+    #[derive(Clone, PartialEq, ::prost::Message)]
+    pub struct Verdict {
+        /// Empty: the verdict is about the coordinators.
+        #[prost(string, tag = "1")]
+        pub service: ::prost::alloc::string::String,
+        /// The service's instances on the host.
+        #[prost(string, repeated, tag = "2")]
+        pub instances: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+        /// "safe", "unprotected", "pauses" or "waits".
+        #[prost(string, tag = "3")]
+        pub stop: ::prost::alloc::string::String,
+        #[prost(message, optional, tag = "4")]
+        pub why: ::core::option::Option<super::Reason>,
+        /// One of the instances is the primary. "safe" then means that it would switch over.
+        #[prost(bool, tag = "5")]
+        pub has_primary: bool,
+    }
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Forecast {
     #[prost(string, tag = "1")]
@@ -9019,6 +9067,12 @@ pub struct Forecast {
     /// Why a standby may spoil this outcome. Empty: none is known to.
     #[prost(string, tag = "9")]
     pub doubt: ::prost::alloc::string::String,
+    /// The expected pause of writes. Absent: they do not return automatically, or the time is unknown.
+    #[prost(uint64, optional, tag = "10")]
+    pub pause_ms: ::core::option::Option<u64>,
+    /// Why `takes_writes` is false.
+    #[prost(string, tag = "11")]
+    pub blocker: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `Forecast`.
 pub mod forecast {
@@ -9811,6 +9865,31 @@ pub mod drill_service_client {
                 .insert(GrpcMethod::new("regent.v1.DrillService", "PreviewRoleChange"));
             self.inner.unary(req, path, codec).await
         }
+        /// Whether a host may shut down now. It changes and reserves nothing, and only the leader answers.
+        pub async fn check_shutdown(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CheckShutdownRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CheckShutdownResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::SmallCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/regent.v1.DrillService/CheckShutdown",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("regent.v1.DrillService", "CheckShutdown"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Asks for a drill. It answers with the drill of the same name and service instead, if one runs,
         /// or has run in this opening of the window.
         pub async fn begin_drill(
@@ -10003,6 +10082,14 @@ pub mod drill_service_server {
             tonic::Response<super::PreviewRoleChangeResponse>,
             tonic::Status,
         >;
+        /// Whether a host may shut down now. It changes and reserves nothing, and only the leader answers.
+        async fn check_shutdown(
+            &self,
+            request: tonic::Request<super::CheckShutdownRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CheckShutdownResponse>,
+            tonic::Status,
+        >;
         /// Asks for a drill. It answers with the drill of the same name and service instead, if one runs,
         /// or has run in this opening of the window.
         async fn begin_drill(
@@ -10139,6 +10226,10 @@ pub mod drill_service_server {
                     let (inner, messages) = (self.inner.clone(), preview_role_change_messages());
                     crate::unary::serve(grpc, req, inner, messages, |it, req| it.preview_role_change(req))
                 }
+                "/regent.v1.DrillService/CheckShutdown" => {
+                    let (inner, messages) = (self.inner.clone(), check_shutdown_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.check_shutdown(req))
+                }
                 "/regent.v1.DrillService/BeginDrill" => {
                     let (inner, messages) = (self.inner.clone(), begin_drill_messages());
                     crate::unary::serve(grpc, req, inner, messages, |it, req| it.begin_drill(req))
@@ -10212,6 +10303,10 @@ pub mod drill_service_server {
     }
     #[inline(never)]
     fn preview_role_change_messages() -> crate::unary::Messages<super::PreviewRoleChangeRequest, super::PreviewRoleChangeResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn check_shutdown_messages() -> crate::unary::Messages<super::CheckShutdownRequest, super::CheckShutdownResponse> {
         crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
     }
     #[inline(never)]

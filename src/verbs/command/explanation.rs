@@ -1,5 +1,8 @@
 //! Asks the leader for its explanation of a service.
 
+use std::time::Duration;
+
+use regent_rpc::convert::words::Writes;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
@@ -16,6 +19,32 @@ pub async fn ask(cluster: &Cluster, service: &str) -> Outcome<v1::ExplainRespons
     let request = v1::ExplainRequest { service: service.to_owned() };
     let what = format!("explain {service:?}");
     cluster.call(&what, method::EXPLAIN, &request).await
+}
+
+/// Whether the primary accepts writes, proven by a test commit that is younger than `within`. Open routes do not
+/// prove that, because commits can wait for a standby or for a hard RPO.
+pub(super) fn has_committed(answer: &v1::ExplainResponse, within: Duration) -> bool {
+    let Some(role) = answer.role.as_ref().filter(|it| it.holder_live && it.routes_open) else {
+        return false;
+    };
+    let primary = answer.instances.iter().find(|it| it.instance == role.holder);
+    let age_ms = primary.and_then(|it| {
+        let fact = it.fact.as_ref()?;
+        let commit = fact.observation.as_ref()?.canary.filter(|it| it.returned == Some(true))?;
+        Some(commit.age_ms.saturating_add(fact.age_ms))
+    });
+    // The oldest releases send no health summary.
+    age_ms.is_some_and(|ms| u128::from(ms) < within.as_millis())
+        && answer.health.as_ref().is_none_or(|it| it.writes() == Some(Writes::Ok))
+}
+
+/// Why [`has_committed`] is false.
+pub(super) fn why_no_commit(answer: &v1::ExplainResponse) -> String {
+    let down = answer.health.as_ref().filter(|it| it.writes() != Some(Writes::Ok));
+    match down.and_then(|it| it.problems.first()) {
+        Some(cause) => health::fact(cause),
+        None => "no test commit has succeeded since this command began".to_owned(),
+    }
 }
 
 /// The whole answer for programs.

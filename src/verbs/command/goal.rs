@@ -24,7 +24,7 @@ pub struct Follow {
     /// Show what would happen, and change nothing; exit code 1 if the goal would be missed
     #[arg(long, conflicts_with = "wait")]
     pub dry_run: bool,
-    /// Wait until the new primary takes writes; exit code 1 if the goal is missed
+    /// Wait until a test commit has succeeded on the new primary; exit code 1 if the goal is missed
     #[arg(long)]
     pub wait: bool,
     /// Stop waiting after this time, with exit code 1. The operation goes on
@@ -65,15 +65,37 @@ fn miss(row: &v1::Operation) -> Option<String> {
     }
 }
 
-/// The operation, and whether the primary of its grant takes writes.
-async fn look(cluster: &Cluster, service: &str, operation: u64) -> Outcome<(v1::Operation, bool)> {
+/// The state of the primary that an operation has chosen.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum NewPrimary {
+    /// It has no role yet, or has lost it again.
+    Closed,
+    /// Its routes are open, and no test commit has succeeded since, for this reason.
+    Untested(String),
+    Commits,
+}
+
+/// The operation and its primary. `opened` is set when the routes are first seen open.
+async fn look(
+    cluster: &Cluster,
+    (service, operation): (&str, u64),
+    opened: &mut Option<Instant>,
+) -> Outcome<(v1::Operation, NewPrimary)> {
     let request =
         v1::ShowOperationRequest { service: service.to_owned(), operation, ..Default::default() };
     let answer = cluster.call("show the operation", method::SHOW_OPERATION, &request);
     let row = answer.await?.operation.unwrap_or_default();
-    let role = explanation::ask(cluster, service).await?.role.unwrap_or_default();
-    let takes_writes = role.epoch == row.epoch && role.holder_live && role.routes_open;
-    Ok((row, takes_writes))
+    let open_for = opened.map(|at| at.elapsed()).unwrap_or_default();
+    let answer = explanation::ask(cluster, service).await?;
+    let is_open = |role: &v1::Role| role.epoch == row.epoch && role.holder_live && role.routes_open;
+    if !answer.role.as_ref().is_some_and(is_open) {
+        return Ok((row, NewPrimary::Closed));
+    }
+    opened.get_or_insert_with(Instant::now);
+    Ok(match explanation::has_committed(&answer, open_for) {
+        true => (row, NewPrimary::Commits),
+        false => (row, NewPrimary::Untested(explanation::why_no_commit(&answer))),
+    })
 }
 
 /// Follows an operation until the service takes writes again, or the operation is over.
@@ -84,10 +106,10 @@ pub async fn wait(
     within: Duration,
 ) -> Outcome {
     let (begun, mut row) = (Instant::now(), v1::Operation::default());
-    let mut causes = Causes::new();
+    let (mut causes, mut opened, mut primary) = (Causes::new(), None, NewPrimary::Closed);
     let problem = loop {
-        match look(cluster, service, operation).await {
-            Ok((now, takes_writes)) => {
+        match look(cluster, (service, operation), &mut opened).await {
+            Ok((now, state)) => {
                 let asked =
                     now.approval.as_ref().filter(|it| it.answer.is_none() && now.to.is_empty());
                 if let Some(asked) =
@@ -99,10 +121,11 @@ pub async fn wait(
                     context.out.note(&format!("operation {operation}: {}", now.phase));
                     causes.progress();
                 }
-                row = now;
-                if takes_writes || row.over {
-                    let has_lost =
-                        || (!takes_writes).then(|| format!("{} takes no writes", row.to));
+                (row, primary) = (now, state);
+                let is_closed = primary == NewPrimary::Closed;
+                let has_missed = miss(&row).is_some() && (row.over || !is_closed);
+                if primary == NewPrimary::Commits || has_missed || row.over && is_closed {
+                    let has_lost = || is_closed.then(|| format!("{} takes no writes", row.to));
                     break miss(&row).or_else(has_lost).map(|why| ("has missed its goal", why));
                 }
             }
@@ -111,9 +134,10 @@ pub async fn wait(
             Err(error) => return Err(error),
         }
         if begun.elapsed() >= within {
-            let why = match row.phase.as_str() {
-                "" => "no node has answered".to_owned(),
-                phase => format!("its phase is {phase}"),
+            let why = match (primary, row.phase.as_str()) {
+                (NewPrimary::Untested(why), _) => format!("{} is the primary, but {why}", row.to),
+                (_, "") => "no coordinator has answered".to_owned(),
+                (_, phase) => format!("its phase is {phase}"),
             };
             break Some(("has not ended within the time of --within, and continues", why));
         }

@@ -27,7 +27,7 @@ pub struct Args {
     /// The service; default: each one that is affected
     #[arg(default_value = "", hide_default_value = true)]
     service: String,
-    /// The host of this instance dies
+    /// The host of this instance dies, with the coordinator and the other instances on it
     #[arg(long = "host-down", alias = "kill")]
     #[arg(value_name = "INSTANCE", value_delimiter = ',', group = "faults")]
     kill: Vec<String>,
@@ -84,7 +84,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         },
     );
     if !has_majority {
-        context.out.note("warning: the nodes would lose their majority");
+        context.out.note("warning: the coordinators would lose their majority");
     }
     Ok(())
 }
@@ -107,6 +107,8 @@ pub fn as_json(it: &v1::Forecast) -> Value {
         "candidates": it.candidates,
         "loss": { "ms": loss.ms, "bytes": loss.bytes },
         "takes_writes": it.takes_writes,
+        "pause_ms": it.pause_ms,
+        "blocker": (!it.blocker.is_empty()).then_some(&it.blocker),
         "doubt": (!it.doubt.is_empty()).then_some(&it.doubt),
         "approvals": approvals,
         "plan": Value::from_iter(plan),
@@ -123,17 +125,18 @@ fn cells(it: &v1::Forecast) -> [String; 6] {
     } else {
         question::loss_text(it.loss.as_ref())
     };
-    let writes = match (it.takes_writes, it.doubt.is_empty()) {
-        (true, true) => "go on",
-        (true, false) => "in doubt",
-        (false, _) => "stop",
+    let writes = match (it.takes_writes, it.pause_ms) {
+        (false, _) => "stop".to_owned(),
+        _ if !it.doubt.is_empty() => "in doubt".to_owned(),
+        (true, Some(ms @ 1..)) => format!("pause for about {} s", ms.div_ceil(1_000)),
+        (true, _) => "continue".to_owned(),
     };
     [
         it.service.clone(),
         it.outcome.clone(),
         it.candidates.join(" or "),
         loss,
-        writes.to_owned(),
+        writes,
         approvals.unwrap_or("none".to_owned()),
     ]
 }

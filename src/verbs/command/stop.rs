@@ -1,27 +1,37 @@
-//! The leader's stop check, for `regent wait --can-stop`, and before a restart or a reinit.
+//! The leader's stop check, for `regent wait --can-stop` and `--can-reboot`, and before a restart or a reinit.
 
 use std::time::Duration;
 
 use regent_rpc::convert::words::Stop;
 use regent_rpc::method;
-use regent_rpc::pb::v1::ListHealthRequest;
+use regent_rpc::pb::v1::check_shutdown_response::Verdict;
 use regent_rpc::pb::v1::service_health::Instance;
-use serde_json::json;
+use regent_rpc::pb::v1::{self, CheckShutdownRequest, CheckShutdownResponse, ListHealthRequest};
+use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::connect::Cluster;
 use crate::context::Context;
-use crate::error::{CliError, Outcome};
+use crate::error::{CliError, Kind, Outcome};
 
 const LOOK_EVERY: Duration = Duration::from_millis(300);
 
 /// The costs of a stop, the lesser one first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Cost {
-    /// Only the primary has the newest commits meanwhile
+    /// No standby has the newest commits meanwhile, or no failover is possible
     Unprotected,
     /// Writes pause, or are unprotected
     Pause,
+}
+
+/// What is to stop.
+#[derive(Clone, Copy, Debug)]
+pub enum Target<'t> {
+    /// One instance, together with a coordinator on its host.
+    Instance { service: &'t str, name: &'t str },
+    /// Everything on a host, given as `[[REGION/]ZONE/]HOST`.
+    Host(&'t str),
 }
 
 /// The instances of a service with their answers, and the name of the primary.
@@ -38,56 +48,232 @@ pub fn why(instance: &Instance) -> &str {
     instance.stop_why.as_ref().map_or("", |why| &why.text)
 }
 
-/// Ends well once the instance can stop at no more than the allowed cost.
+/// Succeeds as soon as the target can stop at no more than the allowed cost.
 pub async fn wait(
     context: &Context,
     cluster: &Cluster,
-    (service, name): (&str, &str),
+    target: Target<'_>,
     allowed: Option<Cost>,
     within: Duration,
 ) -> Outcome {
-    let (began, mut told) = (Instant::now(), String::new());
+    let (began, mut told) = (Instant::now(), Vec::new());
     loop {
-        let (instances, primary) = ask(cluster, service).await?;
-        let Some(instance) = instances.iter().find(|it| it.name == name) else {
-            return Err(CliError::refused(format!("{service} has no instance {name:?}")));
+        let waits_for = match target.check(cluster).await {
+            Ok(answer) if began.elapsed() >= within || worst(&answer) != Stop::Waits => {
+                return target.conclude(context, &answer, allowed);
+            }
+            Ok(answer) => target.lines(&answer, |stop| stop == Stop::Waits),
+            // The reboot of the previous host may have caused an election.
+            Err(error) if error.kind == Kind::Unreachable && began.elapsed() < within => {
+                vec![error.what]
+            }
+            Err(error) => return Err(error),
         };
-        let why = why(instance);
-        let refused = CliError::refused(format!("{name} cannot stop without harm"));
-        let cost = match instance.stop() {
+        if waits_for != told {
+            context.out.note(&format!("waiting: {}", waits_for.join("; ")));
+            told = waits_for;
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+/// The strictest verdict. A word of a later release is the strictest of all.
+fn worst(answer: &CheckShutdownResponse) -> Stop {
+    let order = [Stop::Other, Stop::Waits, Stop::Pauses, Stop::Unprotected];
+    let found = order.into_iter().find(|stop| answer.verdicts.iter().any(|it| it.stop() == *stop));
+    found.unwrap_or(Stop::Safe)
+}
+
+fn text(verdict: &Verdict) -> &str {
+    verdict.why.as_ref().map_or("", |why| &why.text)
+}
+
+impl Target<'_> {
+    async fn check(self, cluster: &Cluster) -> Outcome<CheckShutdownResponse> {
+        let request = match self {
+            Self::Instance { service, name } => {
+                CheckShutdownRequest { service: service.into(), instance: name.into(), host: None }
+            }
+            Self::Host(name) => {
+                let mut parts = name.rsplitn(3, '/');
+                let [host, zone, region] = [(); 3].map(|()| parts.next().unwrap_or("").to_owned());
+                CheckShutdownRequest {
+                    host: Some(v1::Locality { region, zone, host }),
+                    ..Default::default()
+                }
+            }
+        };
+        let answer = cluster.call("ask the stop check", method::CHECK_SHUTDOWN, &request).await;
+        let code = answer.as_ref().err().and_then(|error| error.code);
+        match (self, code) {
+            // An older leader checks the instance alone. The older call also words an unknown name.
+            (
+                Self::Instance { service, name },
+                Some(tonic::Code::Unimplemented | tonic::Code::NotFound),
+            ) => check_instance_only(cluster, service, name).await,
+            (Self::Host(_), Some(tonic::Code::Unimplemented)) => {
+                let error = CliError::refused("the leader is too old to check a whole host");
+                Err(error.hint("use `regent wait SERVICE --can-stop INSTANCE` until the coordinators are upgraded"))
+            }
+            (Self::Instance { service, name }, None) => as_instance(answer?, service, name),
+            _ => answer,
+        }
+    }
+
+    /// One line for each verdict with a wanted answer.
+    fn lines(
+        self,
+        answer: &CheckShutdownResponse,
+        is_wanted: impl Fn(Stop) -> bool,
+    ) -> Vec<String> {
+        let line = |it: &Verdict| match (self, it.service.as_str(), &it.instances[..]) {
+            (_, "", _) => format!("coordinators: {}", text(it)),
+            (Self::Instance { .. }, ..) => text(it).to_owned(),
+            (Self::Host(_), service, []) => format!("{service}: {}", text(it)),
+            (Self::Host(_), service, names) => {
+                format!("{service}/{}: {}", names.join(","), text(it))
+            }
+        };
+        answer.verdicts.iter().filter(|it| is_wanted(it.stop())).map(line).collect()
+    }
+
+    fn conclude(
+        self,
+        context: &Context,
+        answer: &CheckShutdownResponse,
+        allowed: Option<Cost>,
+    ) -> Outcome {
+        let stop = worst(answer);
+        let cost = match stop {
             Stop::Safe => None,
             Stop::Unprotected => Some(Cost::Unprotected),
             Stop::Pauses => Some(Cost::Pause),
-            Stop::Waits if began.elapsed() < within => {
-                if std::mem::replace(&mut told, why.to_owned()) != why {
-                    context.out.note(&format!("waiting: {why}"));
-                }
-                tokio::time::sleep(LOOK_EVERY).await;
-                continue;
-            }
-            Stop::Waits => {
-                return Err(refused
-                    .because(why)
-                    .hint(format!("`regent status {service}` says more")));
-            }
-            Stop::Other => {
-                let error = CliError::refused("the leader has no stop check");
-                return Err(error.hint("upgrade all nodes to this release"));
-            }
+            Stop::Waits | Stop::Other => return Err(self.refusal(answer)),
         };
         if cost > allowed {
-            return Err(refused.because(why).hint(match cost {
-                _ if name == primary && instances.len() > 1 => {
-                    format!("run `regent switchover {service}` first, or add `--allow pause`")
-                }
-                Some(Cost::Unprotected) => "add `--allow unprotected` to accept that".to_owned(),
-                _ => "add `--allow pause` to accept that".to_owned(),
-            }));
+            return Err(self.refusal(answer));
         }
-        context.out.value(
-            || json!({ "service": service, "instance": name, "stop": instance.stop, "why": why }),
-            || format!("{name} can stop: {why}"),
-        );
-        return Ok(());
+        let lines = self.lines(answer, |_| true);
+        let word =
+            answer.verdicts.iter().find(|it| it.stop() == stop).map_or("safe", |it| &it.stop);
+        match self {
+            Self::Instance { service, name } => {
+                let why = self.lines(answer, |it| it == stop).pop().unwrap_or_default();
+                context.out.value(
+                    || json!({ "service": service, "instance": name, "stop": word, "why": why }),
+                    || format!("{name} can stop: {why}"),
+                );
+            }
+            Self::Host(host) => context.out.value(
+                || as_json(host, word, answer),
+                || {
+                    [format!("{host} can reboot")]
+                        .into_iter()
+                        .chain(lines)
+                        .collect::<Vec<_>>()
+                        .join("\n  ")
+                },
+            ),
+        }
+        if !answer.unchecked_services.is_empty() {
+            let (host, others) = (&answer.host, answer.unchecked_services.join(", "));
+            context.out.note(&format!(
+                "warning: {host} also runs instances of {others}, which were not checked; \
+                 before a reboot, run `regent wait --can-reboot {host}`"
+            ));
+        }
+        if let (Self::Host(host), false) = (self, answer.unplaced.is_empty()) {
+            let names = answer.unplaced.join(", ");
+            context.out.note(&format!(
+                "warning: these declare no locality.host, and are assumed not to run on {host}: {names}"
+            ));
+        }
+        Ok(())
     }
+
+    fn refusal(self, answer: &CheckShutdownResponse) -> CliError {
+        let stop = worst(answer);
+        let what = match self {
+            Self::Instance { name, .. } => format!("{name} cannot stop without harm"),
+            Self::Host(host) => format!("{host} cannot reboot without harm"),
+        };
+        let culprit =
+            answer.verdicts.iter().find(|it| it.stop() == stop).cloned().unwrap_or_default();
+        let service = &culprit.service;
+        let hint = match (stop, self) {
+            (Stop::Other | Stop::Safe, _) => {
+                "upgrade the coordinators and this program to the same release".to_owned()
+            }
+            (Stop::Waits, _) if service.is_empty() => {
+                "start the missing coordinators; `regent status` lists them".to_owned()
+            }
+            (Stop::Waits, _) => format!("`regent status {service}` says more"),
+            (Stop::Pauses, Self::Instance { .. })
+                if culprit.has_primary && !answer.host.is_empty() =>
+            {
+                format!(
+                    "before a reboot, ask `regent wait --can-reboot {}`. Otherwise run `regent switchover {service}` \
+                 first, or add `--allow pause`",
+                    answer.host
+                )
+            }
+            (Stop::Pauses, Self::Instance { .. }) if culprit.has_primary => {
+                format!("run `regent switchover {service}` first, or add `--allow pause`")
+            }
+            (Stop::Pauses, _) => "add `--allow pause` to accept that".to_owned(),
+            (Stop::Unprotected, _) => "add `--allow unprotected` to accept that".to_owned(),
+        };
+        let causes = self.lines(answer, |it| it == stop);
+        CliError { causes, ..CliError::refused(what) }.hint(hint)
+    }
+}
+
+/// `--can-stop` does not know how the script stops a primary, so it never counts on a switchover.
+fn as_instance(
+    mut answer: CheckShutdownResponse,
+    service: &str,
+    name: &str,
+) -> Outcome<CheckShutdownResponse> {
+    let Some(own) = answer.verdicts.iter_mut().find(|it| it.service == service) else {
+        return Err(CliError::refused(format!("there is no service {service:?} with a primary")));
+    };
+    if own.has_primary && matches!(own.stop(), Stop::Safe | Stop::Unprotected) {
+        let primary = if own.instances.len() == 1 { name } else { "an instance on its host" };
+        "pauses".clone_into(&mut own.stop);
+        own.why = regent_rpc::convert::reason::reason_out(&regent_core::reason!(
+            stop_of_primary,
+            primary
+        ));
+    }
+    Ok(answer)
+}
+
+async fn check_instance_only(
+    cluster: &Cluster,
+    service: &str,
+    name: &str,
+) -> Outcome<CheckShutdownResponse> {
+    let (instances, primary) = ask(cluster, service).await?;
+    let has_primary = name == primary && instances.len() > 1;
+    let Some(instance) = instances.into_iter().find(|it| it.name == name) else {
+        return Err(CliError::refused(format!("{service} has no instance {name:?}")));
+    };
+    let (service, instances) = (service.to_owned(), vec![instance.name]);
+    let verdict =
+        Verdict { service, instances, stop: instance.stop, why: instance.stop_why, has_primary };
+    Ok(CheckShutdownResponse { verdicts: vec![verdict], ..Default::default() })
+}
+
+fn as_json(host: &str, stop: &str, answer: &CheckShutdownResponse) -> Value {
+    let verdict = |it: &Verdict| {
+        json!({
+            "service": Some(&it.service).filter(|name| !name.is_empty()),
+            "instances": it.instances,
+            "has_primary": it.has_primary,
+            "stop": it.stop,
+            "why": text(it),
+        })
+    };
+    let checks = Value::from_iter(answer.verdicts.iter().map(verdict));
+    json!({ "host": host, "stop": stop, "checks": checks, "unplaced": answer.unplaced })
 }

@@ -26,18 +26,24 @@ const TELL_EVERY: Duration = Duration::from_secs(2);
 /// Options of `wait`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-All nodes must answer, follow one leader, and have caught up. Each named service must have a primary
-that takes writes, and no open operation. All its agents must have reported since this command
+All coordinators must answer, follow one leader, and have caught up. Each named service must have a primary
+on which a test commit has succeeded, and no open operation. All its agents must have reported since this command
 began, and all its standbys must stream. A service that follows an outside primary needs no primary.
 
-With --can-stop the command waits for one thing only: that the service would take writes, and keep a whole
-copy, without that instance. It reserves nothing, so stop one instance at a time.
+With --can-reboot the command waits only until the host can shut down: each service on it continues to
+accept writes and keeps a copy on a standby, and the coordinators keep their majority. A primary on the
+host passes if its shutdown would cause a switchover without a loss.
+
+--can-stop checks the same for one instance and the coordinator on its host, and refuses a primary.
+Neither reserves anything, so take one host at a time.
 
 Examples:
   regent wait
-  regent wait orders --can-stop pg2 && reboot
+  regent wait --can-reboot db2 && ssh db2 reboot
+  regent wait orders --can-stop pg2
   regent wait orders --within 1h   # a new standby copies the data
 ")]
+#[command(group = clap::ArgGroup::new("stop").args(["can_stop", "can_reboot"]))]
 pub struct Args {
     /// Services to wait for, beside the nodes
     #[arg(value_name = "SERVICE")]
@@ -48,21 +54,24 @@ pub struct Args {
     /// Wait until this instance of the one named service can stop without harm
     #[arg(long, value_name = "INSTANCE")]
     can_stop: Option<String>,
+    /// Wait until this host, named as in locality.host, can reboot without harm to any service
+    #[arg(long, value_name = "[[REGION/]ZONE/]HOST", conflicts_with = "services")]
+    can_reboot: Option<String>,
     /// Accept this cost of the stop where no wait would avoid it, as in a service of two instances
-    #[arg(long, value_name = "COST", requires = "can_stop")]
+    #[arg(long, value_name = "COST", requires = "stop")]
     allow: Option<stop::Cost>,
 }
 
 /// Runs it.
 pub async fn run(context: &Context, args: Args) -> Outcome {
     let cluster = Cluster::open(&context.globals)?;
-    match (&args.can_stop, &args.services[..]) {
-        (None, _) => {}
-        (Some(instance), [service]) => {
-            return stop::wait(context, &cluster, (service, instance), args.allow, args.within)
-                .await;
-        }
+    let target = match (&args.can_stop, &args.services[..]) {
+        (None, _) => args.can_reboot.as_deref().map(stop::Target::Host),
+        (Some(name), [service]) => Some(stop::Target::Instance { service, name }),
         (Some(_), _) => return Err(CliError::usage("--can-stop needs exactly one service")),
+    };
+    if let Some(target) = target {
+        return stop::wait(context, &cluster, target, args.allow, args.within).await;
     }
     let began = Instant::now();
     let (mut goal, mut told) = (None, (Vec::new(), began));
@@ -102,8 +111,8 @@ pub(super) async fn for_primary(
 ) -> Outcome {
     let (began, mut causes) = (Instant::now(), Causes::new());
     while began.elapsed() < within {
-        let role = explanation::ask(cluster, service).await.ok().and_then(|answer| answer.role);
-        if role.is_some_and(|role| role.holder_live && role.routes_open) {
+        let (waited, answer) = (began.elapsed(), explanation::ask(cluster, service).await);
+        if answer.is_ok_and(|answer| explanation::has_committed(&answer, waited)) {
             return Ok(());
         }
         causes.tell(context, cluster, service).await;
@@ -164,6 +173,8 @@ fn of_service(service: &str, answer: &v1::ExplainResponse, waited: Duration) -> 
     let follows = answer.outside.as_ref().is_some_and(|it| !it.taken && it.begun == 0);
     if !follows && (!role.holder_live || !role.routes_open) {
         missing.push(format!("{service} has no primary that takes writes"));
+    } else if !follows && missing.is_empty() && !explanation::has_committed(answer, waited) {
+        missing.push(format!("{service}: {}", explanation::why_no_commit(answer)));
     } else if role.set.is_some() && (role.unprotected || !role.covered) {
         missing.push(format!("the standbys of {service} do not protect all commits yet"));
     }
@@ -201,7 +212,8 @@ mod tests {
     fn whole() -> v1::ExplainResponse {
         let instance = |name: &str, run: Run| {
             let receiver = Some(v1::Receiver { streams: true, ..Default::default() });
-            let seen = v1::Observation { run: run.into(), receiver, ..Default::default() };
+            let canary = Some(v1::Canary { age_ms: 100, returned: Some(true) });
+            let seen = v1::Observation { run: run.into(), receiver, canary, ..Default::default() };
             let fact = Some(v1::Fact { age_ms: 100, lost_ms: None, observation: Some(seen) });
             v1::InstanceView { instance: name.to_owned(), fact, ..Default::default() }
         };
@@ -232,6 +244,17 @@ mod tests {
         assert_eq!(alone, "s/b does not stream");
         let closed = missing(|it| it.role.as_mut().map(|it| it.routes_open = false));
         assert_eq!(closed, "s has no primary that takes writes");
+        let untested = "s: no test commit has succeeded since this command began";
+        fn canary(it: &mut v1::ExplainResponse) -> Option<&mut v1::Canary> {
+            it.instances[0].fact.as_mut()?.observation.as_mut()?.canary.as_mut()
+        }
+        assert_eq!(missing(|it| canary(it).map(|it| it.age_ms = 901)), untested);
+        assert_eq!(missing(|it| canary(it).map(|it| it.returned = Some(false))), untested);
+        let blocked = missing(|it| {
+            it.health = Some(v1::ServiceHealth { writes: "down".into(), ..Default::default() });
+            Some(())
+        });
+        assert_eq!(blocked, untested);
         let bare = missing(|it| it.role.as_mut().map(|it| it.covered = false));
         assert_eq!(bare, "the standbys of s do not protect all commits yet");
     }

@@ -40,12 +40,23 @@ async fn the_last_standby_restarts_only_when_the_dead_one_is_back_or_by_an_overr
     let of_primary = can_stop(&rig, primary, &[]);
     assert!(of_primary.status.code() == Some(1) && said(&of_primary).contains("regent switchover"));
     well(&can_stop(&rig, primary, &["--allow", "pause"]));
+    // The hint names the command for a reboot, which accepts a primary that would switch over.
+    let hint = said(&of_primary);
+    let line = hint.split('`').find_map(|it| it.strip_prefix("regent wait ")).unwrap();
+    let can_reboot = |within| {
+        rig.cluster
+            .verb(&Vec::from_iter(["wait", "--within", within].into_iter().chain(line.split(' '))))
+    };
+    assert!(well(&can_reboot("20s")).contains("switches over to"));
+    let misspelt = rig.cluster.verb(&["wait", "--can-reboot", "nowhere"]);
+    assert!(!misspelt.status.success() && said(&misspelt).contains("locality.host"));
 
     rig.kill_host(dead);
     let needs = format!("needs {}", rig.name(dead));
     until(&needs, async || said(&can_stop(&rig, last, &["--allow", "pause"])).contains(&needs))
         .await;
     assert_eq!(can_stop(&rig, last, &["--allow", "pause"]).status.code(), Some(1));
+    assert!(said(&can_reboot("0s")).contains(&needs));
     let postmaster = rig.postmaster(last).await;
     assert!(restart(&rig, &[&name, "--no-wait"]).contains("must wait"));
     assert!(obstacle(&rig).await.contains(&needs));

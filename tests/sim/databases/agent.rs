@@ -316,8 +316,9 @@ impl World {
             Effect::Checkpoint(operation) => self.want_checkpoint(i, operation),
             // The models of steps and probes ask the machine for its state.
             Effect::Abort | Effect::Reconfigure | Effect::Tempo { .. } => {}
-            Effect::Exit
-            | Effect::CutLink(_)
+            // The host shuts down. A primary has stopped by now, and a standby keeps what it has flushed.
+            Effect::Exit => self.later(0, Place::Host(i), move |world| world.power_off(i)),
+            Effect::CutLink(_)
             | Effect::KillPostmaster
             | Effect::Reload(_)
             | Effect::EndStream(_) => unreachable!("no profile causes {effect:?}"),

@@ -464,7 +464,7 @@ impl World {
         self.later(for_us, Place::World, move |world| world.power_on(i, stays));
     }
 
-    fn node_dies(&mut self, n: usize, for_us: Time) {
+    pub(super) fn node_dies(&mut self, n: usize, for_us: Time) {
         if !self.coord.nodes[n].up {
             return;
         }

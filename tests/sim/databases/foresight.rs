@@ -41,7 +41,7 @@ struct Trial {
 }
 
 impl World {
-    fn freeze_until(&mut self, end: Time) {
+    pub(super) fn freeze_until(&mut self, end: Time) {
         let when = When::Once(Span::of(WallMs(0), end / MS));
         let spec = WindowSpec {
             kind: WindowKind::Freeze,
@@ -133,9 +133,9 @@ impl World {
             it.question.clone().and_then(|asked| asked.terms).map(|terms| terms.overrides)
         };
         // Of equal candidates, the forecast speaks of the one with the fewest standbys.
-        let is_luckier = real.takes_writes && !said.equals.is_empty();
+        let is_luckier = real.takes_writes() && !said.equals.is_empty();
         let agrees = (real.fate, overrides(&real)) == (said.fate, overrides(said))
-            && (real.takes_writes == said.takes_writes || is_luckier)
+            && (real.takes_writes() == said.takes_writes() || is_luckier)
             && (real.candidate == said.candidate
                 || real.candidate.as_ref().is_some_and(|it| said.equals.contains(it)))
             && is_near;
@@ -148,7 +148,11 @@ impl World {
         self.finish();
     }
 
-    fn happened(&self, (epoch, primary): &(Epoch, InstanceName), takes_writes: bool) -> Forecast {
+    pub(super) fn happened(
+        &self,
+        (epoch, primary): &(Epoch, InstanceName),
+        takes_writes: bool,
+    ) -> Forecast {
         let (name, role) = (service_name(), self.coord.role().expect("it had one"));
         let rows = || self.coord.state.operations_of(&name).map(|(_, row)| row);
         let granted =
@@ -166,11 +170,12 @@ impl World {
             _ if runs => (Fate::Stays, Some(primary.clone()), Loss::NOTHING),
             _ => (Fate::Stuck, None, Loss::default()),
         };
-        Forecast { fate, candidate, loss, takes_writes, question, ..Forecast::default() }
+        let pause_ms = takes_writes.then_some(0);
+        Forecast { fate, candidate, loss, pause_ms, question, ..Forecast::default() }
     }
 }
 
-fn newest_world(seed: u64, options: &Options) -> Option<World> {
+pub(super) fn newest_world(seed: u64, options: &Options) -> Option<World> {
     Some(World::new(seed, options)).filter(|world| world.plan.level == FEATURE_LEVEL)
 }
 

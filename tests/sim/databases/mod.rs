@@ -41,6 +41,8 @@ mod pages;
 mod people;
 mod plan;
 mod postgres;
+#[cfg(test)]
+mod predictions;
 mod prepare;
 mod proofs;
 mod readers;

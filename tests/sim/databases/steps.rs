@@ -255,6 +255,9 @@ impl World {
             if !world.asks(at) {
                 return;
             }
+            if world.backlog_of(at.i).is_some_and(|bytes| bytes > 0) {
+                return world.then(at, 500 * MS, move |world| world.replay(at));
+            }
             let host = &world.hosts[at.i];
             let server = host.server.as_ref();
             if server.is_none_or(|server| server.receiver.is_some() || server.primary) {

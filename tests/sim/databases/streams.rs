@@ -12,6 +12,7 @@ use regent_core::command::{Command, RoleCommand};
 use regent_core::id::{Nonce, Revision, SessionId};
 use regent_core::reply::{Rejection, Reply};
 use regent_core::role::AgentStart;
+use regent_core::role::condition::{Condition, ConditionKind};
 use regent_core::role::observe::Observation;
 use regent_core::state::cutover::CutoverChange;
 use regent_core::state::version::{ANNEX_LEVEL, FEATURE_LEVEL, REPORTS_LEVEL};
@@ -79,7 +80,7 @@ impl World {
     }
 
     /// An observation on its way up, and on to the leader.
-    pub fn observe(&mut self, id: u64, seen: Observation) {
+    pub fn observe(&mut self, id: u64, mut seen: Observation) {
         self.up(id, move |world| {
             let Some(stream) = world.coord.streams.open.get(&id) else { return };
             let (i, node) = (stream.instance, stream.node);
@@ -89,6 +90,10 @@ impl World {
             }
             let now = world.coord.nodes[leader].machine.read(world.now);
             let (service, name) = (service_name(), world.name_of(i));
+            if world.upkeep.delayed == Some(i) {
+                let (kind, detail) = (ConditionKind::ReplayDelayed, String::new());
+                seen.conditions.push(Condition { kind, since_ms: 0, detail });
+            }
             world.coord.facts.observed(&service, &name, seen, Micros(0), now);
             world.coord.reported(&name);
             world.coord.streams.sources.insert(world.hosts[i].name, id);

@@ -53,6 +53,8 @@ pub struct Upkeep {
     pub starts_fail_until: Time,
     /// This standby replays nothing beyond this position until then, and so cannot connect again.
     backlog: Option<(usize, usize, Time)>,
+    /// The agent of this standby reports that it is delayed on purpose.
+    pub delayed: Option<usize>,
     /// The count of acknowledged writes, and when it last rose.
     acked: (u64, Time),
     /// A pause is announced until then.
@@ -92,8 +94,7 @@ impl World {
             self.power_cycle(standby, SETTLES + EPISODE, false);
         }
         if renames {
-            self.upkeep.backlog =
-                Some((standby, self.hosts[standby].dir.wal.flushed, end - SETTLES));
+            self.stall_replay(standby, end - SETTLES);
         } else if self.random.chance(500) {
             self.upkeep.starts_fail_until = end;
         }
@@ -161,6 +162,10 @@ impl World {
             };
             self.upkeep.excused_until = self.upkeep.excused_until.max(self.now + pause);
         }
+    }
+
+    pub(super) fn stall_replay(&mut self, standby: usize, until: Time) {
+        self.upkeep.backlog = Some((standby, self.hosts[standby].dir.wal.flushed, until));
     }
 
     /// The WAL that a standby has flushed, and cannot replay yet; `None`: it replays.

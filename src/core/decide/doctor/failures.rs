@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use super::finding::{Consequence, Shortfall};
 use super::{Doctor, Domain, Finding, Severity};
-use crate::decide::forecast::{Event, Fate, Forecast, Forecaster};
+use crate::decide::forecast::{Event, Fate, Forecast, Forecaster, Host};
 use crate::decide::health::Health;
-use crate::decide::roles::{NO_FAILOVER, View};
+use crate::decide::roles::View;
 use crate::decide::voters::Voter;
 use crate::id::{InstanceName, ServiceName};
 use crate::reason;
@@ -48,7 +48,10 @@ impl<'d> Doctor<'d> {
             for (trial, results) in trials.iter().zip(&mut results) {
                 let Some(failure) = trial.failures.get(round) else { continue };
                 forecaster.suppose(&failure.events, &voters);
-                results.push((forecaster.of(&trial.health.spec.name), forecaster.has_majority()));
+                results.push((
+                    forecaster.of(&trial.health.spec.name),
+                    forecaster.coordinators().have_majority(),
+                ));
             }
         }
         for (trial, results) in trials.iter().zip(results) {
@@ -78,7 +81,8 @@ impl<'t> Trial<'t> {
             };
             let events = match &domain {
                 Domain::Zone(area) | Domain::Region(area) => vec![Event::Down(area.clone())],
-                _ => lost.iter().map(|name| Event::Kill((*name).clone())).collect(),
+                Domain::Host(place) => vec![Event::HostDown(Host::at(place.clone()))],
+                Domain::Instance(name) => vec![Event::Kill(name.clone())],
             };
             Failure { domain, events, lost }
         };
@@ -118,7 +122,7 @@ impl<'t> Trial<'t> {
         has_majority: bool,
     ) -> Option<Consequence> {
         Some(match forecast.fate {
-            _ if forecast.takes_writes => return None,
+            _ if forecast.takes_writes() => return None,
             _ if failure.lost.len() == self.health.spec.instances.len() => Consequence::NoInstance,
             _ if !has_majority => Consequence::NoMajority,
             Fate::Stays | Fate::Changes => Consequence::CommitsHang,
@@ -129,10 +133,7 @@ impl<'t> Trial<'t> {
             }
             Fate::Asks => Consequence::NeedsApproval,
             Fate::Stuck => {
-                // A line of the leader begins with its verdict on the supposed failure.
-                let line = forecast.plan.last().map_or("", |(_, text)| text);
-                let why = line.split_once(NO_FAILOVER).map_or(line, |(_, why)| why);
-                Consequence::NoFailover(why.to_owned())
+                Consequence::NoFailover(forecast.caveat().unwrap_or(Reason::NONE).to_string())
             }
         })
     }

@@ -1,189 +1,86 @@
-//! What would happen if: `regent simulate`, and the check before each step of a drill.
+//! The one model that answers "what would happen if?". [`Forecaster::of`] takes the present facts and
+//! hypothetical events, and returns whether writes continue, the expected pause, the possible loss and the
+//! reason. `status`, `simulate`, `doctor`, dry runs, drills, evacuations and the stop check all use it.
 //!
-//! It has no rules of its own for failovers. The leader's decider and `apply` run on a copy of the state, and
-//! played instances obey at once, or after their replay. A forecast knows nothing of the time of a promotion.
+//! It has no rules of its own for failovers. The leader's decider and `apply` run on a copy of the state, with
+//! simulated instances that obey at once, or after their replay (`played`). Then `commits` tells whether the
+//! resulting primary has the standbys that its commits wait for.
+//!
+//! A forecast may be too pessimistic, but never too optimistic. `tests/sim/databases/predictions.rs` checks that.
 
+mod commits;
+mod event;
 mod next;
+mod outcome;
 mod played;
+mod stop;
 
-use std::fmt;
+use std::borrow::Cow;
 
+use self::commits::{Blocker, Survivors, Wait};
+pub use self::event::{Coordinators, Event, Host};
 pub use self::next::NextFailover;
+pub use self::outcome::{Fate, Forecast};
 use self::played::Played;
+pub use self::stop::{StopVerdict, may_shut_down};
 use super::health::Health;
-use super::roles::{Rehearsal, View};
+use super::roles::{NO_FAILOVER, Rehearsal, View};
 use super::voters::Voter;
+use crate::agent::calm::SILENT_AFTER;
 use crate::authz::Principal;
 use crate::command::{Command, Entry};
-use crate::id::{InstanceName, ServiceName};
+use crate::id::ServiceName;
 use crate::lease::skew::SkewVerdict;
+use crate::reason;
 use crate::reason::Reason;
 use crate::reply::Reply;
 use crate::role::{Loss, Phase};
-use crate::spec::{InstanceSpec, TooFewSync};
 use crate::state::State;
-use crate::state::moves::Area;
-use crate::state::role::row::Approval;
+use crate::state::role::row::Operation;
 use crate::time::{Micros, WallMs};
 
 /// Beside leases and holds, the leader waits for nothing longer than this.
 const PATIENCE_MS: u64 = 60_000;
-/// The shortest time between two looks. It grows with the time that has passed.
+/// The shortest time between two decisions of the simulated leader. It grows with the time that has passed.
 const TICK_MS: u64 = 100;
 /// The lines of a plan that are kept.
 const MAX_LINES: usize = 24;
-
-/// What is supposed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Event {
-    /// The host of this instance dies.
-    Kill(InstanceName),
-    /// Its postmaster dies, and its agent lives.
-    Crash(InstanceName),
-    /// All hosts there die, those of nodes too.
-    Down(Area),
-    /// This standby lacks the WAL of so many milliseconds.
-    Lag(InstanceName, u64),
-    /// Its agent reaches no node for so many milliseconds.
-    Cut(InstanceName, u64),
-    /// A switchover to it begins.
-    Switchover(InstanceName),
-}
-
-impl Event {
-    /// Whether it happens to this instance.
-    pub fn hits(&self, one: &InstanceSpec) -> bool {
-        match self {
-            Self::Down(area) => area.holds(&one.locality),
-            Self::Kill(name)
-            | Self::Crash(name)
-            | Self::Lag(name, _)
-            | Self::Cut(name, _)
-            | Self::Switchover(name) => *name == one.name,
-        }
-    }
-}
-
-/// What becomes of the role.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Fate {
-    /// The primary keeps it.
-    Stays,
-    /// Another instance gets it, without people.
-    Changes,
-    /// People are asked.
-    Asks,
-    /// No instance can get it.
-    #[default]
-    Stuck,
-}
-
-worded!(Fate { Stays = "stays", Changes = "changes", Asks = "asks", Stuck = "stuck" });
-
-/// What would become of one service.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Forecast {
-    /// What becomes of the role.
-    pub fate: Fate,
-    /// The primary afterwards, or the instance that people are asked about.
-    pub candidate: Option<InstanceName>,
-    /// Standbys that are as current. One of them goes first if it has received more in that moment.
-    pub equals: Vec<InstanceName>,
-    /// The bound of the loss.
-    pub loss: Loss,
-    /// Whether commits return afterwards, with no person's help.
-    pub takes_writes: bool,
-    /// What people are asked.
-    pub question: Option<Approval>,
-    /// How a role change would miss its goal.
-    pub miss: Option<Reason>,
-    /// The standby whose replay the role change waits for, and for how many milliseconds.
-    pub replay: Option<(InstanceName, u64)>,
-    /// Why a standby may spoil this outcome.
-    pub doubt: Option<Reason>,
-    /// What the leader does and waits for, with the milliseconds since the failure was noticed.
-    pub plan: Vec<(u64, String)>,
-}
-
-impl fmt::Display for Forecast {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names: Vec<_> =
-            self.candidate.iter().chain(&self.equals).map(InstanceName::as_str).collect();
-        let (names, last) = (names.join(" or "), self.plan.last().map_or("", |(_, text)| text));
-        let but = match (self.takes_writes, self.equals.is_empty()) {
-            (true, _) => "",
-            (false, true) => ", but its commits wait for a standby",
-            (false, false) => ", but its commits may wait for a standby",
-        };
-        let replay = self.replay.as_ref().map(|(instance, ms)| {
-            format!(
-                "{but}; writes wait {}, for the replay of {instance}",
-                super::summary::about(*ms)
-            )
-        });
-        let but = replay.as_deref().unwrap_or(but);
-        let doubt = self.doubt.as_ref().map(|why| format!("{but}; {why}"));
-        let but = doubt.as_deref().unwrap_or(but);
-        match self.fate {
-            Fate::Stays => write!(f, "{names} stays primary{but}"),
-            Fate::Changes if self.loss == Loss::NOTHING => {
-                write!(f, "{names} becomes primary, and nothing is lost{but}")
-            }
-            Fate::Changes if self.loss == Loss::default() => {
-                write!(f, "{names} becomes primary, and the loss has no known bound{but}")
-            }
-            Fate::Changes => {
-                write!(f, "{names} becomes primary, and at most {} are lost{but}", self.loss)
-            }
-            Fate::Asks => write!(
-                f,
-                "a failover needs approval: {}",
-                self.question.as_ref().map_or(&Reason::NONE, |it| &it.question)
-            ),
-            Fate::Stuck => write!(f, "no instance becomes primary: {last}"),
-        }
-    }
-}
+/// The usual time from a grant until the first commit. The forecast has no measurement of it.
+const PROMOTION_MS: u64 = 500;
+/// The usual time in which the coordinators elect a leader, and that leader hears all agents.
+const ELECTION_MS: u64 = 2_000;
 
 /// Forecasts for the services of one cluster.
 pub struct Forecaster<'f> {
     live: &'f View<'f>,
     events: &'f [Event],
-    has_majority: bool,
+    coordinators: Coordinators,
     hook_ms: Option<u64>,
-    copy: State,
-    /// A role change that somebody asks for at the start.
+    /// It is copied only when a forecast applies an entry, so a forecast without a role change is cheap.
+    copy: Cow<'f, State>,
+    /// A role change that somebody requests at the start.
     request: Option<(Principal, Command)>,
 }
 
 impl<'f> Forecaster<'f> {
-    /// Without `voters`, the nodes are taken to live. `hook_ms`: a fence hook is there, and works.
+    /// `voters` may be empty if the events stop single instances only. `hook_ms`: the coordinators have a fence
+    /// hook with this timeout, and it works.
     pub fn new(
         live: &'f View<'f>,
         events: &'f [Event],
         voters: &[Voter],
         hook_ms: Option<u64>,
     ) -> Self {
-        let copy = live.state.clone();
-        let mut this = Self { live, events, has_majority: true, hook_ms, copy, request: None };
-        this.suppose(events, voters);
-        this
+        let (coordinators, copy) = (Coordinators::after(events, voters), Cow::Borrowed(live.state));
+        Self { live, events, coordinators, hook_ms, copy, request: None }
     }
 
-    /// Replaces the events for the services that were not asked for yet. That saves a copy of the state.
+    /// Replaces the events for the services that have no forecast yet. That saves a copy of the state.
     pub(super) fn suppose(&mut self, events: &'f [Event], voters: &[Voter]) {
-        let is_hit = |voter: &Voter| {
-            events.iter().any(|it| matches!(it, Event::Down(area) if area.holds(&voter.place)))
-        };
-        let left = voters
-            .iter()
-            .filter(|voter| (voter.is_current || voter.leads) && !is_hit(voter))
-            .count();
-        self.has_majority = !voters.iter().any(is_hit) || left * 2 > voters.len();
-        self.events = events;
+        (self.events, self.coordinators) = (events, Coordinators::after(events, voters));
     }
 
-    /// The forecast for a role change that `by` asks for now.
+    /// The forecast for a role change that `by` requests now.
     pub fn of_request(
         mut self,
         service: &ServiceName,
@@ -194,51 +91,113 @@ impl<'f> Forecaster<'f> {
         self.of(service)
     }
 
-    /// Whether enough nodes are left to decide.
-    pub fn has_majority(&self) -> bool {
-        self.has_majority
+    /// The coordinators after the events.
+    pub const fn coordinators(&self) -> &Coordinators {
+        &self.coordinators
     }
 
-    /// The forecast for one service. Each service can be asked for once.
+    /// The forecast for one service. It changes the copy of the state, so call it once for each service.
     pub fn of(&mut self, service: &ServiceName) -> Forecast {
         let health = match Health::of(self.live, service) {
             Ok(health) => health,
             Err(why) => {
-                return Forecast { plan: vec![(0, why.to_string())], ..Forecast::default() };
+                let plan = vec![(0, why.to_string())];
+                return Forecast { plan, blocker: Some(why), ..Forecast::default() };
             }
         };
-        let mut played = Played::new(health, self.events);
-        let mut forecast = Forecast::default();
-        if self.has_majority {
-            self.play(&mut played, &mut forecast);
+        let survivors = Survivors { health, events: self.events };
+        let (mut played, mut forecast) = (Played::new(health, self.events), Forecast::default());
+        let promoted = self.events.iter().find_map(|event| match event {
+            Event::Promoted(name) => Some(name.clone()),
+            _ => None,
+        });
+        // How long the service has no primary; `None`: the primary keeps running.
+        let vacancy_ms = if promoted.is_some() {
+            (forecast.fate, forecast.candidate) = (Fate::Changes, promoted);
+            Some(0)
+        } else if self.coordinators.have_majority() {
+            self.play(&mut played, &mut forecast)
         } else {
-            forecast.plan.push((
-                0,
-                "the nodes have no majority, so they cannot fail over or renew leases".to_owned(),
-            ));
-            if played.is_up(health.primary) && played.outlasts(u64::MAX) {
-                (forecast.fate, forecast.candidate, forecast.loss) =
-                    (Fate::Stays, Some(health.primary.clone()), Loss::NOTHING);
-            }
+            self.without_majority(&played, &survivors, &mut forecast);
+            None
+        };
+        match forecast.fate {
+            Fate::Stays | Fate::Changes => self.add_writes(&survivors, vacancy_ms, &mut forecast),
+            Fate::Asks => forecast.blocker = Some(reason!(blocked_by_approval)),
+            Fate::Stuck if forecast.blocker.is_some() => {}
+            Fate::Stuck => forecast.blocker = Some(why_stuck(&forecast.plan)),
         }
-        let degrades =
-            self.has_majority && health.spec.policy.on_too_few_sync == TooFewSync::Degrade;
-        let blocks = health.spec.policy.placement.hard_rpo_ms().is_some()
-            && self.copy.annexes().get(service).is_none_or(|it| it.rpo_lifted.is_none());
-        forecast.takes_writes = matches!(forecast.fate, Fate::Stays | Fate::Changes)
-            && forecast.candidate.is_some()
-            && forecast.candidate.iter().chain(&forecast.equals).all(|primary| {
-                (degrades || health.has_standbys(primary, |name| played.is_up(name)))
-                    && (!blocks || health.spec.remote_heirs(primary).any(|it| played.is_up(it)))
-            });
-        if forecast.fate == Fate::Changes {
-            forecast.doubt =
-                played.doubt(&Vec::from_iter(forecast.candidate.iter().chain(&forecast.equals)));
-        }
+        forecast.doubt = played.doubt(&forecast).or_else(|| {
+            let node = self.coordinators.unplaced.filter(|_| forecast.takes_writes())?;
+            Some(reason!(doubt_coordinator_unplaced, node = node.0))
+        });
         forecast
     }
 
-    fn play(&mut self, played: &mut Played<'_>, forecast: &mut Forecast) {
+    /// Without coordinators the role cannot move, and the primary continues only if it can hold.
+    fn without_majority(
+        &self,
+        played: &Played<'_>,
+        survivors: &Survivors<'_>,
+        forecast: &mut Forecast,
+    ) {
+        let primary = survivors.health.primary;
+        let (left, count) = (self.coordinators.left(), self.coordinators.count);
+        let why = reason!(blocked_without_majority, left, count);
+        forecast.plan.push((0, why.to_string()));
+        if played.serves() && !survivors.is_stopped(primary) && played.outlasts(u64::MAX) {
+            (forecast.fate, forecast.candidate) = (Fate::Stays, Some(primary.clone()));
+            forecast.loss = Loss::NOTHING;
+        } else {
+            forecast.blocker = Some(why);
+        }
+    }
+
+    /// Adds whether commits return. Among equal candidates, the worst result counts.
+    fn add_writes(
+        &self,
+        survivors: &Survivors<'_>,
+        vacancy_ms: Option<u64>,
+        forecast: &mut Forecast,
+    ) {
+        let Health { spec, primary: former, .. } = survivors.health;
+        // H8: a promotion in another region lifts the block if somebody has chosen it.
+        let is_rpo_lifted =
+            self.copy.annexes().get(&spec.name).is_some_and(|it| it.rpo_lifted.is_some())
+                || self
+                    .events
+                    .iter()
+                    .any(|it| matches!(it, Event::Promoted(to) if !spec.is_near(former, to)));
+        // The role change has waited for this replay, whose time may be unknown.
+        let replayed = forecast.replay.take().map(|(instance, _)| survivors.replay_of(&instance));
+        let mut waits = Vec::from_iter(replayed);
+        let mut lacks_copy = None;
+        for primary in forecast.primaries() {
+            let standbys = survivors.standbys_of(primary, vacancy_ms.is_some());
+            if forecast.fate == Fate::Changes {
+                waits.push(survivors.replay_of(primary));
+            }
+            waits.push(standbys.wait(&self.coordinators, is_rpo_lifted));
+            lacks_copy = lacks_copy.or((!standbys.has_copy()).then(|| standbys.awaited(|_| true)));
+        }
+        forecast.has_copy = lacks_copy.is_none();
+        let longest = waits.into_iter().try_fold(Wait::default(), |all, one| Ok(all.and(one?)));
+        let longest = match longest {
+            Ok(longest) => longest,
+            Err(Blocker { why, awaited }) => {
+                (forecast.blocker, forecast.awaited) = (Some(why), awaited);
+                return;
+            }
+        };
+        // Standbys replay while the role changes, so the two waits overlap.
+        let pause_ms = vacancy_ms.map_or(longest.ms, |ms| ms.max(longest.ms) + PROMOTION_MS);
+        forecast.replay = longest.replay;
+        (forecast.pause_ms, forecast.degrades) = (Some(pause_ms), longest.degrades);
+        forecast.awaited = lacks_copy.unwrap_or_default();
+    }
+
+    /// Runs the leader until the role is settled. Returns how long the service has no primary meanwhile.
+    fn play(&mut self, played: &mut Played<'_>, forecast: &mut Forecast) -> Option<u64> {
         let Health { spec, role, primary, .. } = played.health;
         let (name, policy) = (&spec.name, &spec.policy);
         let end_ms = PATIENCE_MS
@@ -246,84 +205,102 @@ impl<'f> Forecaster<'f> {
             + 3 * policy.ttl_ms
             + 2 * policy.placement.hold_limit_ms
             + played.slowest_replay(u64::MAX).map_or(0, |(_, ms)| ms);
-        let (mut leader, mut ms) = (Rehearsal::new(self.hook_ms), 0);
+        let (mut leader, mut ms, mut stopped_ms) = (Rehearsal::new(self.hook_ms), 0, None);
+        // The plan counts from the moment in which the leader notices the failure.
+        let unnoticed_ms = if played.is_up(primary) { 0 } else { SILENT_AFTER.as_ms() }
+            + if self.coordinators.loses_leader { ELECTION_MS } else { 0 };
         while ms < end_ms {
-            let (now, wall) =
-                (self.live.now.plus(Micros::from_ms(ms)), WallMs(self.live.wall.0 + ms));
+            let wall = WallMs(self.live.wall.0 + ms);
             let request = self.request.take();
             for (by, command) in request.into_iter().chain(played.obey(&self.copy, ms)) {
                 if let Reply::Rejected(why) = self.apply(wall, by, &command)
                     && ms == 0
                 {
-                    return forecast.plan.push((ms, why.to_string()));
+                    forecast.plan.push((ms, why.to_string()));
+                    return None;
                 }
             }
             let newest = self.copy.operations_of(name).last().map(|(_, row)| row);
-            if let Some(row) = newest.filter(|row| row.epoch > Some(role.epoch)) {
-                (forecast.candidate, forecast.miss) = (row.to.clone(), row.miss());
-                // The played leader has no report of a dead primary, and the real one has.
-                let named = |proof| self.live.facts.loss_to_name(name, primary, proof, row.loss);
-                forecast.loss = row.complete.map_or(row.loss, named);
-                forecast.replay = played.slowest_replay(ms);
-                forecast.fate =
-                    if row.to.as_ref() == Some(primary) { Fate::Stays } else { Fate::Changes };
-                if forecast.fate == Fate::Changes
-                    && !row.kind.is_planned()
-                    && (row.is_automatic() || row.kind.wanted().is_none())
-                {
-                    forecast.equals = played.equals(row.to.as_ref());
-                }
-                return;
+            let open = newest.filter(|row| {
+                matches!(row.phase, Phase::Prepare | Phase::Drain | Phase::Fence | Phase::Approval)
+            });
+            if !played.serves() || open.is_some_and(|row| row.phase != Phase::Prepare) {
+                stopped_ms.get_or_insert(ms);
             }
-            let is_open = |phase| {
-                matches!(phase, Phase::Prepare | Phase::Drain | Phase::Fence | Phase::Approval)
-            };
-            let open = newest.filter(|row| is_open(row.phase));
+            let vacancy_ms = stopped_ms.map(|since| ms - since + unnoticed_ms);
+            if let Some(row) = newest.filter(|row| row.epoch > Some(role.epoch)) {
+                self.note_grant(played, row, ms, forecast);
+                return vacancy_ms.or(Some(unnoticed_ms));
+            }
             forecast.question =
                 open.and_then(|row| row.approval.clone()).filter(|it| it.answer.is_none());
-            if open.is_none() && played.serves() {
-                (forecast.fate, forecast.candidate, forecast.loss) =
-                    (Fate::Stays, Some(primary.clone()), Loss::NOTHING);
-                return;
+            if open.is_none() && played.serves() && !played.is_shutting_down() {
+                (forecast.fate, forecast.candidate) = (Fate::Stays, Some(primary.clone()));
+                forecast.loss = Loss::NOTHING;
+                return vacancy_ms;
             }
-            if let Some(until_ms) = played.awaited_replay(&self.copy, ms) {
-                ms = until_ms;
-                continue;
-            }
-            let facts = played.report(&self.copy, now);
-            let view = View {
-                state: &self.copy,
-                facts: &facts,
-                term: Some(0),
-                skew: SkewVerdict::Agrees,
-                now,
-                wall,
+            ms = match played.awaited_replay(&self.copy, ms) {
+                Some(until_ms) => until_ms,
+                None if self.decide(&mut leader, played, ms, &mut forecast.plan) => ms + TICK_MS,
+                None => ms + TICK_MS.max(ms / 16),
             };
-            let decision = leader.look(&view, name);
-            for line in decision.report {
-                forecast.plan.truncate(MAX_LINES - 1);
-                forecast
-                    .plan
-                    .push((ms, line.text.split_once(": ").map_or("", |(_, text)| text).to_owned()));
-            }
-            for command in &decision.commands {
-                self.apply(wall, Principal::cluster(), command);
-            }
-            ms += if decision.commands.is_empty() { TICK_MS.max(ms / 16) } else { TICK_MS };
         }
         if let Some(asked) = &forecast.question {
             (forecast.fate, forecast.candidate, forecast.loss) =
                 (Fate::Asks, Some(asked.candidate.clone()), asked.loss);
             forecast.equals = played.equals(Some(&asked.candidate));
         }
+        None
+    }
+
+    fn note_grant(&self, played: &Played<'_>, row: &Operation, ms: u64, forecast: &mut Forecast) {
+        let Health { spec, primary, .. } = played.health;
+        (forecast.candidate, forecast.miss) = (row.to.clone(), row.miss());
+        // The simulated leader has no report of a dead primary, and the real one has.
+        let named = |proof| self.live.facts.loss_to_name(&spec.name, primary, proof, row.loss);
+        forecast.loss = row.complete.map_or(row.loss, named);
+        (forecast.replay, forecast.is_switchover) =
+            (played.slowest_replay(ms), row.kind.is_planned());
+        forecast.fate = if row.to.as_ref() == Some(primary) { Fate::Stays } else { Fate::Changes };
+        let is_open_choice = row.kind.wanted().is_none() || !row.kind.is_planned() && row.is_automatic();
+        if forecast.fate == Fate::Changes && is_open_choice {
+            forecast.equals = played.equals(row.to.as_ref());
+        }
+    }
+
+    /// Applies one decision of the leader, and returns whether it has proposed anything.
+    fn decide(
+        &mut self,
+        leader: &mut Rehearsal,
+        played: &Played<'_>,
+        ms: u64,
+        plan: &mut Vec<(u64, String)>,
+    ) -> bool {
+        let (now, wall) = (self.live.now.plus(Micros::from_ms(ms)), WallMs(self.live.wall.0 + ms));
+        let (facts, skew) = (played.report(&self.copy, now), SkewVerdict::Agrees);
+        let view = View { state: &self.copy, facts: &facts, term: Some(0), skew, now, wall };
+        let decision = leader.look(&view, &played.health.spec.name);
+        for line in decision.report {
+            plan.truncate(MAX_LINES - 1);
+            plan.push((ms, line.text.split_once(": ").map_or("", |(_, text)| text).to_owned()));
+        }
+        for command in &decision.commands {
+            self.apply(wall, Principal::cluster(), command);
+        }
+        !decision.commands.is_empty()
     }
 
     fn apply(&mut self, wall: WallMs, by: Principal, command: &Command) -> Reply {
-        self.copy
-            .apply(
-                self.copy.revision().next(),
-                &Entry::at_level(self.copy.level(), wall, by, None, command).encode(),
-            )
-            .reply
+        let state = self.copy.to_mut();
+        let entry = Entry::at_level(state.level(), wall, by, None, command).encode();
+        state.apply(state.revision().next(), &entry).reply
     }
+}
+
+/// The leader's last line, without its verdict on the assumed failure.
+fn why_stuck(plan: &[(u64, String)]) -> Reason {
+    let line = plan.last().map_or("", |(_, text)| text);
+    let is_verdict = |word: &str| word.starts_with(char::is_uppercase) && !word.contains(' ');
+    let why = line.split_once(NO_FAILOVER).or(line.split_once(": ").filter(|it| is_verdict(it.0)));
+    why.map_or(line, |(_, why)| why).into()
 }

@@ -2,18 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use super::Event;
+use super::{Event, Fate, Forecast};
+use crate::agent::leave::ANNOUNCED_WITHIN;
 use crate::authz::{Principal, Role};
 use crate::command::{Command, Lapsed, RoleCommand, SessionCommand};
 use crate::decide::Facts;
 use crate::decide::health::Health;
+use crate::decide::replay::ReplayTime;
 use crate::decide::roles::{is_in_scope, verdict};
 use crate::id::InstanceName;
 use crate::lease::Rules;
+use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
-use crate::role::condition::{ConditionKind, bars};
-use crate::role::observe::{Observation, Run, Sight};
+use crate::role::condition::{Condition, ConditionKind, bars};
+use crate::role::observe::{Observation, Run, Sender, Sight, WithoutAgent};
 use crate::role::{Armed, Lsn, Order, Position, Proof, Receipt, StopInstant};
 use crate::spec::{CoordinatorLoss, InstanceSpec, Mode};
 use crate::state::State;
@@ -27,8 +30,17 @@ use crate::timing::TtlAsk;
 const CURRENT_WITHIN_MS: u64 = 1_000;
 /// An agent starts a crashed server again after this long, unless a fence is open by then.
 const RESTARTS_AFTER_MS: u64 = 1_000;
-/// An estimate of a longer replay says no more than this one.
+/// An estimate of a longer replay says no more than this one. A replay whose time is unknown counts as this long.
 const LONGEST_REPLAY_MS: u64 = 86_400_000;
+
+/// Conditions in which a primary refuses writes, whatever its standbys do.
+const REFUSALS: [ConditionKind; 5] = [
+    ConditionKind::WritesRefused,
+    ConditionKind::ClientsShutOut,
+    ConditionKind::ApplicationRefused,
+    ConditionKind::DiskFull,
+    ConditionKind::DiskStalled,
+];
 
 /// One service.
 pub(super) struct Played<'p> {
@@ -46,11 +58,11 @@ impl<'p> Played<'p> {
     pub fn new(health: Health<'p>, events: &'p [Event]) -> Self {
         let Health { view, spec, primary, .. } = health;
         let replay = |one: &InstanceSpec| {
-            let ms = view
-                .facts
-                .replay_ms(&spec.name, &one.name)
-                .filter(|ms| *ms >= CURRENT_WITHIN_MS)?;
-            Some((one.name.clone(), ms.min(LONGEST_REPLAY_MS)))
+            let ms = match view.facts.replay_time(&spec.name, &one.name) {
+                ReplayTime::Ms(ms) => ms.min(LONGEST_REPLAY_MS),
+                ReplayTime::Unknown => LONGEST_REPLAY_MS,
+            };
+            (ms >= CURRENT_WITHIN_MS).then(|| (one.name.clone(), ms))
         };
         let replays_ms = spec.instances.iter().filter_map(replay).collect();
         let mut played =
@@ -59,7 +71,9 @@ impl<'p> Played<'p> {
             let is_primary = one.name == *primary;
             let dies = events.iter().filter(|event| event.hits(one)).any(|event| match event {
                 Event::Cut(_, ms) => is_primary && !played.outlasts(*ms),
-                event => matches!(event, Event::Kill(_) | Event::Down(_)),
+                // A primary that reports tries to switch over first.
+                Event::Shutdown(_) if is_primary => health.seen(primary).is_none(),
+                event => event.stops(one),
             });
             match health.seen(&one.name) {
                 _ if dies => {}
@@ -100,6 +114,11 @@ impl<'p> Played<'p> {
         for event in self.events.iter().filter(|event| event.hits(one)) {
             match (event, one.name == *self.health.primary) {
                 (Event::Crash(_), true) => seen.run = Run::Down,
+                (Event::Shutdown(_), true) => seen.conditions.push(Condition {
+                    kind: ConditionKind::HostStops,
+                    since_ms: 0,
+                    detail: String::new(),
+                }),
                 (Event::Lag(_, ms), false) => {
                     let newest = marks.last().map(|mark| mark.sampled);
                     let held = marks.iter().rev().find(|mark| {
@@ -119,25 +138,33 @@ impl<'p> Played<'p> {
         seen
     }
 
-    /// Whether the primary serves through this time without a renewal: by its lease, or by certificates.
+    /// Whether the primary keeps running for this time without a renewal: by its lease, by a hold, or because a
+    /// pause has disarmed its fencer (E5).
     pub fn outlasts(&self, ms: u64) -> bool {
-        let policy = &self.health.spec.policy;
-        let (limit_ms, is_protected) = (
-            policy.placement.hold_limit_ms,
-            self.health.role.set.as_ref().is_some_and(|set| !set.is_degraded()),
-        );
-        let Health { view, spec, .. } = self.health;
-        let is_hit = |name: &InstanceName| {
-            let dies = |event: &&Event| matches!(event, Event::Kill(_) | Event::Down(_));
-            spec.instance(name)
-                .is_some_and(|one| self.events.iter().filter(dies).any(|it| it.hits(one)))
+        let Health { view, spec, role, .. } = self.health;
+        let (policy, case) = (&spec.policy, Case::of(view.state, &spec.name, None));
+        let is_stopped = |name: &InstanceName| {
+            let one = spec.instance(name);
+            one.is_some_and(|one| self.events.iter().any(|event| event.stops(one)))
+                && !leaves_out(Mutant::ForecastSeesWitnesses)
         };
-        let case = Case::of(view.state, &spec.name, None);
+        let holds_by_witnesses =
+            case.is_some_and(|it| it.hold().is_some() && !it.hold_witnesses().any(is_stopped));
+        let holds_by_sync_set = policy.on_coordinator_loss == CoordinatorLoss::Hold
+            && role.set.as_ref().is_some_and(|set| !set.is_degraded());
+        let is_disarmed = policy.mode == Mode::Lease
+            && self.health.seen(self.health.primary).and_then(|it| it.guard.without_agent)
+                == Some(WithoutAgent::KeepsRunning);
+        let limit_ms = policy.placement.hold_limit_ms;
+        let is_within_limit = limit_ms == 0 || ms < limit_ms.saturating_sub(policy.ttl_ms);
         ms < policy.ttl_ms / 2
-            || case.is_some_and(|it| it.hold().is_some() && !it.hold_witnesses().any(is_hit))
-            || is_protected
-                && policy.on_coordinator_loss == CoordinatorLoss::Hold
-                && (limit_ms == 0 || ms < limit_ms.saturating_sub(policy.ttl_ms))
+            || (holds_by_witnesses || holds_by_sync_set || is_disarmed) && is_within_limit
+    }
+
+    /// Whether the primary still runs on a host that shuts down.
+    pub fn is_shutting_down(&self) -> bool {
+        let seen = self.heard.get(self.health.primary);
+        seen.is_some_and(|seen| seen.condition(ConditionKind::HostStops).is_some())
     }
 
     /// Whether an instance is there in the end, with its data.
@@ -184,7 +211,7 @@ impl<'p> Played<'p> {
                 self.heard.get(&one.name).filter(|_| spec.may_lead(one) && one.name != *primary)?;
             Some((
                 seen.position,
-                (bars(&seen.conditions), seen.is_unfit()),
+                (bars(&seen.conditions), seen.is_unfit(), self.replays_ms.contains_key(&one.name)),
                 view.state.is_closed(&one.locality),
                 is_in_scope(spec, spec.instance(primary), one),
             ))
@@ -199,9 +226,21 @@ impl<'p> Played<'p> {
         equal.map(|one| one.name.clone()).collect()
     }
 
-    /// Why writes may not return after a role change to one of `heirs`. Played instances obey at once, and
+    /// Why writes may not return, although the forecast expects them. Simulated instances obey at once, and
     /// these real ones would not.
-    pub fn doubt(&self, heirs: &[&InstanceName]) -> Option<Reason> {
+    pub fn doubt(&self, forecast: &Forecast) -> Option<Reason> {
+        match forecast.fate {
+            Fate::Changes => self.doubt_about_standbys(&Vec::from_iter(forecast.primaries())),
+            Fate::Stays => {
+                let (instance, seen) = self.heard.get_key_value(self.health.primary)?;
+                let found = REFUSALS.iter().find_map(|kind| seen.condition(*kind))?;
+                Some(reason!(doubt_primary_refuses, instance, kind = found.kind.as_str()))
+            }
+            Fate::Asks | Fate::Stuck => None,
+        }
+    }
+
+    fn doubt_about_standbys(&self, heirs: &[&InstanceName]) -> Option<Reason> {
         let Health { spec, primary, .. } = self.health;
         let standbys = || self.heard.iter().filter(|(name, _)| *name != primary);
         let is_needed = |name| heirs.contains(&name) || spec.policy.mode == Mode::Quorum;
@@ -220,6 +259,13 @@ impl<'p> Played<'p> {
         })
     }
 
+    /// The candidate of an announced switchover leaves its relay, and streams from the primary.
+    fn direct_stream(&self, candidate: &InstanceName) -> Option<Sender> {
+        self.health.relay_of(candidate).filter(|_| self.health.streams(candidate))?;
+        let flushed = self.heard.get(candidate)?.position?.end;
+        Some(Sender { to: candidate.clone(), streams: true, is_sync: false, flushed })
+    }
+
     /// What the agents report now.
     pub fn report(&self, state: &State, now: Reading) -> Facts {
         let (name, serves) = (&self.health.spec.name, self.serves());
@@ -234,9 +280,14 @@ impl<'p> Played<'p> {
             };
             let mut seen = Observation {
                 sights: vec![sight],
-                prepared: announced.map(|(id, _)| id),
+                // The agent runs no checkpoint on a primary that is not open for clients.
+                prepared: announced.filter(|_| !self.health.cannot_open()).map(|(id, _)| id),
                 ..seen.clone()
             };
+            if instance == self.health.primary {
+                let candidate = announced.and_then(|(_, row)| row.kind.wanted());
+                seen.senders.extend(candidate.and_then(|it| self.direct_stream(it)));
+            }
             seen.senders.retain(|sender| self.is_up(&sender.to));
             seen.receiver = seen.receiver.filter(|_| serves);
             facts.observed(name, instance, seen, Micros(0), now);
@@ -249,6 +300,10 @@ impl<'p> Played<'p> {
         let (service, primary) = (&self.health.spec.name, self.health.primary);
         let Some(role) = state.roles().get(service) else { return Vec::new() };
         let mut own = Vec::new();
+        let is_changing = role.fence.is_some() || plan::of(state, service, role).is_some();
+        if self.is_shutting_down() && !is_changing && ms >= ANNOUNCED_WITHIN.as_ms() {
+            self.heard.remove(primary);
+        }
         for event in self.events {
             match (event, self.heard.get_mut(primary)) {
                 (Event::Switchover(to), _) if ms == 0 => {

@@ -2,6 +2,9 @@
 
 use std::cmp::Reverse;
 
+use crate::decide::facts::is_fresh;
+use crate::decide::forecast::{Coordinators, Event, Forecaster};
+use crate::decide::roles::View;
 use crate::decide::voters::Voter;
 use crate::id::{InstanceName, ServiceName};
 use crate::mutant::{Mutant, leaves_out};
@@ -30,8 +33,6 @@ pub struct Known<'a> {
     pub paused: Option<(&'a str, &'a str)>,
     /// Its newest operation, without those that were given up.
     pub last: Option<Last<'a>>,
-    /// The members of its sync set, and for how many of them a commit waits.
-    pub set: Option<(Vec<&'a str>, u32)>,
 }
 
 /// The newest operation of a service.
@@ -107,10 +108,6 @@ impl<'a> Known<'a> {
                     from: text(&row.from),
                     to: text(&row.to),
                 }),
-                set: role
-                    .set
-                    .as_ref()
-                    .map(|set| (set.members.iter().map(InstanceName::as_str).collect(), set.k)),
             })
         });
         known.collect()
@@ -216,31 +213,44 @@ pub fn canary_first(wish: &Wish, mut steps: Vec<Step>) -> Vec<Step> {
     steps
 }
 
-/// What still depends on an area; empty: it may be switched off.
-pub fn left(area: &Area, all: &[Known<'_>], voters: &[Voter]) -> Vec<String> {
-    let mut left = Vec::new();
-    for known in all {
-        let name = &known.spec.name;
-        let is_there =
-            |name: &str| known.instance(name).is_some_and(|one| area.holds(&one.locality));
-        if is_there(known.holder) {
-            left.push(format!("service {name}: its primary {} is there", known.holder));
-        } else if let Some((members, k)) = &known.set
-            && members.iter().filter(|member| !is_there(member)).count() < *k as usize
-        {
-            left.push(format!(
-                "service {name}: its commits wait for {k} of {}",
-                members.join(", ")
-            ));
-        }
+/// What still depends on an area, by the forecast for its loss; empty: it may be switched off.
+pub fn left(area: &Area, view: &View<'_>, voters: &[Voter]) -> Vec<String> {
+    let (events, mut left) = ([Event::Down(area.clone())], Vec::new());
+    // The loss of the majority is one line, and not one for each service.
+    let mut forecaster = Forecaster::new(view, &events, &[], None);
+    for spec in view.state.services().values().map(|row| &row.spec) {
+        let (name, is_there) = (&spec.name, |one: &InstanceSpec| area.holds(&one.locality));
+        let primary = view.state.roles().get(name).and_then(|role| role.holder.as_ref());
+        let Some(primary) = primary.filter(|_| spec.instances.iter().any(is_there)) else {
+            continue;
+        };
+        let reports = view.facts.of(name, primary).is_some_and(|fact| is_fresh(fact, view.now));
+        let why = if spec.instance(primary).is_some_and(is_there) {
+            Some(format!("its primary {primary} is there"))
+        } else if !reports {
+            Some(format!("its primary {primary} does not report, so its needs are unknown"))
+        } else {
+            let forecast = forecaster.of(name);
+            let is_harmless = forecast.takes_writes() && !forecast.degrades;
+            (!is_harmless).then(|| format!("without {area}, {forecast}"))
+        };
+        left.extend(why.map(|why| format!("service {name}: {why}")));
     }
-    let (outside, all) =
-        (voters.iter().filter(|one| !area.holds(&one.place)).count(), voters.len());
-    if outside < all && outside * 2 <= all {
-        left.push(format!("the nodes: only {outside} of {all} voters are outside"));
+    left.extend(coordinators_left(area, voters));
+    left
+}
+
+/// Why the coordinators still depend on an area.
+pub fn coordinators_left(area: &Area, voters: &[Voter]) -> Vec<String> {
+    let (after, mut left) = (Coordinators::after(&[Event::Down(area.clone())], voters), Vec::new());
+    if !after.have_majority() {
+        let (outside, all) = (after.left(), after.count);
+        left.push(format!(
+            "the coordinators: only {outside} of {all} voters are outside and reachable"
+        ));
     }
     if let Some(leader) = voters.iter().find(|one| one.leads && area.holds(&one.place)) {
-        left.push(format!("node {} is the Raft leader", leader.node));
+        left.push(format!("coordinator {} is the Raft leader", leader.node));
     }
     left
 }

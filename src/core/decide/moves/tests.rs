@@ -4,7 +4,6 @@
 
 use super::is_covered;
 use super::plan::*;
-use crate::decide::voters::tests::voters;
 use crate::id::Locality;
 use crate::role::Loss;
 use crate::spec::{Engine, InstanceSpec, Mode, Policy, ServiceSpec, TopologyKind};
@@ -38,7 +37,6 @@ fn known(name: &str, tier: u32, holder: &'static str) -> Known<'static> {
         paused: None,
         is_quarantined: false,
         last: None,
-        set: None,
     }
 }
 
@@ -114,16 +112,6 @@ fn the_way_back_takes_home_what_the_evacuation_moved_and_nothing_else() {
     );
     assert_eq!(moves(&back("eu"), &all), ["shop c1>b1"]);
     assert!(moves(&back("us"), &all).is_empty());
-}
-
-#[test]
-fn an_area_is_free_when_no_primary_no_needed_member_no_leader_and_no_majority_is_there() {
-    let all = [
-        known("shop", 1, "a1"),
-        Known { set: Some((vec!["a1", "b1"], 1)), ..known("waits", 1, "c1") },
-    ];
-    assert_eq!(left(&wish("eu", "").area, &all, &voters("eu eu us")).len(), 4);
-    assert!(left(&wish("us", "").area, &all[..1], &voters("eu eu us")).is_empty());
 }
 
 #[test]

@@ -8,7 +8,7 @@ use super::{Action, Look};
 use crate::agent::SILENT_MS;
 use crate::command::{Command, RoleCommand};
 use crate::decide::health::Health;
-use crate::decide::stops::lags;
+use crate::decide::streams::lags;
 use crate::id::InstanceName;
 use crate::reason;
 use crate::reason::Reason;

@@ -3,7 +3,7 @@
 
 use super::verdict::{self, Finding, Verdict};
 use super::{Action, Look};
-use crate::decide::stops::{LAGGING_BYTES, lags};
+use crate::decide::streams::{LAGGING_BYTES, lags};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::observe::Run;

@@ -17,6 +17,7 @@ mod doctor;
 mod drills;
 mod engines;
 mod fences;
+mod forecasts;
 mod former;
 mod futile;
 mod goals;

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Action, Look};
 use crate::command::{Command, RoleCommand, WorkCommand};
 use crate::decide::health::Health;
-use crate::decide::stops::is_shut_out;
+use crate::decide::streams::is_shut_out;
 use crate::id::{InstanceName, Revision};
 use crate::reason;
 use crate::reason::Reason;
@@ -227,11 +227,13 @@ impl<'a> Keeper<'a> {
         let lowers = self.health.seen(primary).is_some_and(|seen| seen.lowers);
         work.left().min_by_key(|one| {
             match (*one == primary, self.has_streamed(one, PASSES_WITHIN)) {
-                (false, false) if work.is_forced_in(role) => 5,
+                (false, false) if work.is_forced_in(role) => 6,
                 (false, false) => 1,
                 (true, _) if lowers => 0,
+                // After its restart, a delayed standby is no copy until its delay has passed.
+                (false, true) if self.health.seen(one).is_some_and(Observation::is_delayed) => 4,
                 (false, true) => 2 + u8::from(matches!(self.check(work, one), Answer::Waits(_))),
-                (true, _) => 4,
+                (true, _) => 5,
             }
         })
     }
@@ -294,7 +296,11 @@ impl<'a> Keeper<'a> {
         let obstacle = |one: &InstanceName| {
             let mut streaming = self.streaming_beside(one);
             streaming.extend(restarting.iter().map(|it| (*it).clone()));
-            match self.health.may_stop(one, &streaming) {
+            let answer = match restarting.is_empty() {
+                true => self.health.may_stop(one, &streaming),
+                false => self.health.may_stop_by_log(one, &streaming),
+            };
+            match answer {
                 // The set changes by the restarts themselves.
                 Answer::Waits(why) if why != reason!(set_changes) || restarting.is_empty() => {
                     Some(why)

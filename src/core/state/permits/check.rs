@@ -2,7 +2,7 @@
 //! and keep a whole copy beside the primary?
 //!
 //! The log cannot see streams, so the caller names the standbys that stream. Of these, the check counts only
-//! those that the log does not know to be lost.
+//! those that the log does not know to be lost. The leader adds the forecast (`decide::forecast::stop`).
 
 use std::collections::BTreeSet;
 
@@ -16,6 +16,7 @@ use crate::state::State;
 use crate::state::role::judge::electable;
 use crate::state::role::row::ServiceRole;
 use crate::state::tables::Tables;
+use crate::state::version::EVIDENCE_LEVEL;
 
 /// The result of the stop check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,6 +40,22 @@ impl Answer {
             Self::Pauses(_) => "pauses",
             Self::Waits(_) => "waits",
         }
+    }
+
+    /// The rank of the answer, the most permissive first.
+    pub const fn strictness(&self) -> u8 {
+        match self {
+            Self::Safe => 0,
+            Self::Unprotected(_) => 1,
+            Self::Pauses(_) => 2,
+            Self::Waits(_) => 3,
+        }
+    }
+
+    /// This answer, unless the other one is stricter.
+    #[must_use]
+    pub fn or_stricter(self, other: Self) -> Self {
+        if other.strictness() > self.strictness() { other } else { self }
     }
 
     /// The cost, or the obstacle.
@@ -92,7 +109,12 @@ pub(super) fn may_stop(
         ![Some(instance), Some(primary), permitted].contains(&Some(*one))
             && is_there(rows, role, one)
     };
+    let is_delayed = |one: &&InstanceName| {
+        rows.cluster().feature_level >= EVIDENCE_LEVEL
+            && upkeep.is_some_and(|row| row.settings.delays(one))
+    };
     let scene = Scene {
+        delayed: service.spec.instances.iter().map(|one| &one.name).filter(is_delayed).collect(),
         spec: &service.spec,
         role,
         primary,
@@ -111,6 +133,8 @@ struct Scene<'a> {
     /// The standbys that go on streaming.
     others: BTreeSet<&'a InstanceName>,
     never_sync: BTreeSet<&'a InstanceName>,
+    /// A delayed standby reopens its stream only after its whole delay, so no stop waits for it.
+    delayed: BTreeSet<&'a InstanceName>,
 }
 
 impl Scene<'_> {
@@ -165,7 +189,10 @@ impl Scene<'_> {
     /// `cost`, once each standby is back that `helps`, and the sync set has followed.
     fn at_best(&self, helps: impl Fn(&InstanceName) -> bool, cost: Answer) -> Answer {
         let is_away = |one: &&InstanceName| {
-            ![self.instance, self.primary].contains(one) && !self.others.contains(one) && helps(one)
+            ![self.instance, self.primary].contains(one)
+                && !self.others.contains(one)
+                && !self.delayed.contains(one)
+                && helps(one)
         };
         let missing: Vec<_> =
             self.spec.instances.iter().map(|it| &it.name).filter(is_away).collect();

@@ -57,14 +57,10 @@ impl<'r> Chains<'r> {
 
     /// PostgreSQL opens the stream of a delayed standby late, so such a standby is at neither end of a chain.
     fn takes_part(self, name: &InstanceName) -> bool {
-        let is_delayed = |row: &Upkeep| {
-            let own = row.settings.parameters_of(name);
-            own.get("recovery_min_apply_delay").is_some_and(|it| it != "0")
-        };
         !self.spec.is_near(self.holder, name)
             && self.role.instances.get(name).is_some_and(|row| row.quarantined.is_none())
             && self.annex.knows(name, RELAYS_LEVEL)
-            && !self.upkeep.is_some_and(is_delayed)
+            && !self.upkeep.is_some_and(|row| row.settings.delays(name))
     }
 
     /// Whether commits wait for this standby, or would if it streamed from the primary.

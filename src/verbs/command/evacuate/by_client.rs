@@ -5,7 +5,7 @@ use regent_core::decide::moves::plan::{self, Known, Last};
 use regent_core::decide::voters::Voter;
 use regent_core::id::{Locality, NodeId};
 use regent_core::spec::ServiceSpec;
-use regent_core::state::moves::{MoveKind, Wish};
+use regent_core::state::moves::{Area, MoveKind, Wish};
 use regent_rpc::convert::moves::step_out;
 use regent_rpc::convert::topology::service_in;
 use regent_rpc::method;
@@ -48,10 +48,6 @@ fn known(all: &[Answers]) -> Vec<Known<'_>> {
                 from: &row.from,
                 to: &row.to,
             }),
-            set: role
-                .set
-                .as_ref()
-                .map(|set| (set.members.iter().map(String::as_str).collect(), set.k)),
         })
     });
     known.collect()
@@ -81,7 +77,24 @@ pub(super) async fn go(
         lead(context, cluster, next.node.0).await;
     }
     let (all, voters) = (look(cluster).await?, voters(cluster).await?);
-    super::end(context, cluster, wish, &plan::left(&wish.area, &known(&all), &voters), moved).await
+    let mut left = Vec::from_iter(all.iter().filter_map(|it| why_needed(&wish.area, it)));
+    left.extend(plan::coordinators_left(&wish.area, &voters));
+    super::end(context, cluster, wish, &left, moved).await
+}
+
+/// Coordinators of this age make no forecasts. Their services have no policy that needs an area for anything but
+/// the primary and the sync set.
+fn why_needed(area: &Area, Answers { spec, role, .. }: &Answers) -> Option<String> {
+    let (name, role) = (&spec.name, role.as_ref()?);
+    let is_there = |name: &str| {
+        spec.instances.iter().any(|one| one.name.as_str() == name && area.holds(&one.locality))
+    };
+    if is_there(&role.holder) {
+        return Some(format!("service {name}: its primary {} is there", role.holder));
+    }
+    let v1::SyncSet { members, k, .. } = role.set.as_ref()?;
+    let is_short = members.iter().filter(|member| !is_there(member)).count() < *k as usize;
+    is_short.then(|| format!("service {name}: its commits wait for {k} of {}", members.join(", ")))
 }
 
 /// Hands the leadership to a node outside. Without the right to do that, the last lines name the leader.
@@ -139,7 +152,8 @@ pub async fn voters(cluster: &Cluster) -> Outcome<Vec<Voter>> {
             node: NodeId(member.id),
             place: Locality { region, zone, host },
             leads: member.leader,
-            is_current: member.behind == Some(0),
+            // Only the leader knows how far a member is behind, and these releases let any member answer.
+            is_current: true,
         }
     });
     Ok(voters.collect())

@@ -291,7 +291,7 @@ fn no_fault_is_caused_that_rehearses_no_failover_or_would_stand_in_the_way_of_on
     site.ends(Outcome::NotStarted, "if the primary failed meanwhile", "a");
     let mut site = Site::new(over_regions(SyncScope::Region));
     site.ask(plan(&[Step::Strike { fault: Fault::Kill, instance: Some(name("b")) }]), false);
-    site.ends(Outcome::NotStarted, "commits wait", "a");
+    site.ends(Outcome::NotStarted, "commits would wait", "a");
     site.ask(
         plan(&[Step::Switchover { to: Destination::Instance(name("c")), unprotected: true }, KILL]),
         false,

@@ -49,7 +49,7 @@ pub(super) fn waive(bench: &mut Bench) {
 fn next_failover(bench: &Bench) -> String {
     let (Bench { state, facts, now, .. }, skew) = (bench, SkewVerdict::Agrees);
     let view = View { state, facts, term: Some(1), skew, now: at(*now), wall: WallMs(*now) };
-    NextFailover::of(&view, &service(), None).unwrap().what.to_string()
+    NextFailover::of(&view, &service(), &[], None).unwrap().what.to_string()
 }
 
 #[test]

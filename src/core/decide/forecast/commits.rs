@@ -1,0 +1,380 @@
+//! Whether commits return on a given primary after the events of a forecast, and how long they wait first.
+//!
+//! A commit can wait for two things: the synchronous standbys, and under a hard RPO a standby in another
+//! region. Each standby is ready at some time, at an unknown time, or not at all:
+//!
+//! ```text
+//!   streams now, and keeps its upstream      at once
+//!   must connect to another upstream         after it has replayed the WAL that it has (V3)
+//!   lags, or its replay does not advance     unknown
+//!   stopped, or does not stream now          not at all
+//! ```
+//! An unknown time never counts as a short one.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::event::{Coordinators, Event};
+use crate::agent::SILENT_MS;
+use crate::decide::health::Health;
+use crate::decide::replay::ReplayTime;
+use crate::decide::streams::{is_shut_out, lags};
+use crate::id::InstanceName;
+use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
+use crate::role::SyncSet;
+use crate::role::condition::ConditionKind;
+use crate::role::observe::Run;
+use crate::spec::{Mode, TooFewSync};
+use crate::state::role::judge::Case;
+
+/// The leader removes a lost standby from the sync set after about this time.
+const SET_CHANGE_MS: u64 = 2_000;
+/// A server that its agent restarts streams again after about this time.
+const REJOIN_MS: u64 = 2_000;
+/// Under a hard RPO, the agent blocks commits about this long before the RPO is used up.
+const BLOCK_LEAD_MS: u64 = 2_000;
+
+/// When a standby can confirm commits.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Readiness {
+    /// After so many milliseconds, and after a replay that takes `replay_ms` of them.
+    After { ms: u64, replay_ms: u64 },
+    /// It receives the WAL through a relay, which makes it a copy, but confirms nothing (D20).
+    Relayed,
+    /// It runs, but the time is unknown for this reason.
+    Unknown(Reason),
+    /// It is down, or does not stream. It may come back.
+    Absent,
+    /// The events stop it, or it is a delayed standby, which would stream only after its whole delay.
+    Gone,
+}
+
+impl Readiness {
+    const NOW: Self = Self::After { ms: 0, replay_ms: 0 };
+
+    fn ms(&self) -> Option<u64> {
+        match self {
+            Self::After { ms, .. } => Some(*ms),
+            _ => None,
+        }
+    }
+}
+
+/// A limited wait of commits.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Wait {
+    pub ms: u64,
+    /// The standby whose replay causes it, and the time of that replay.
+    pub replay: Option<(InstanceName, u64)>,
+    /// Commits then return without any synchronous standby, because the policy is `degrade`.
+    pub degrades: bool,
+}
+
+impl Wait {
+    /// Both waits, which run at the same time.
+    pub fn and(self, other: Self) -> Self {
+        let degrades = self.degrades || other.degrades;
+        Self { degrades, ..self.max(other) }
+    }
+}
+
+/// Why commits do not return, or may not.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Blocker {
+    pub why: Reason,
+    /// The standbys whose recovery would end it.
+    pub awaited: Vec<InstanceName>,
+}
+
+/// One service after the events.
+pub(super) struct Survivors<'s> {
+    pub health: Health<'s>,
+    pub events: &'s [Event],
+}
+
+impl Survivors<'_> {
+    pub fn is_stopped(&self, name: &InstanceName) -> bool {
+        let one = self.health.spec.instance(name);
+        one.is_some_and(|one| self.events.iter().any(|event| event.stops(one)))
+    }
+
+    /// The standbys that stream now, keep up, and have an agent that a failover could use.
+    pub fn dependable(&self) -> BTreeSet<InstanceName> {
+        let Health { spec, primary, .. } = self.health;
+        let loses_primary = self.is_stopped(primary);
+        let is_dependable = |name: &&InstanceName| {
+            // An agent without a session cannot promote its standby.
+            let has_agent = self.health.seen(name).is_some_and(|seen| {
+                seen.run == Run::Standby && !(loses_primary && is_shut_out(seen))
+            });
+            let is_ready =
+                matches!(self.unmoved(name), Readiness::After { .. } | Readiness::Relayed);
+            has_agent && is_ready
+        };
+        spec.instances.iter().map(|one| &one.name).filter(is_dependable).cloned().collect()
+    }
+
+    /// The state of each standby of `primary`. `reconnects`: the primary is a new one, or has restarted.
+    pub fn standbys_of<'p>(&'p self, primary: &'p InstanceName, reconnects: bool) -> Standbys<'p> {
+        let names = self.health.spec.instances.iter().map(|one| &one.name);
+        let readiness = names.filter(|name| *name != primary).map(|name| match reconnects {
+            true => (name, self.reconnected(name)),
+            false => (name, self.unmoved(name)),
+        });
+        Standbys { health: self.health, primary, reconnects, readiness: readiness.collect() }
+    }
+
+    /// The replay that a standby must finish before its promotion, or before it can prove where its WAL ends.
+    pub fn replay_of(&self, name: &InstanceName) -> Result<Wait, Blocker> {
+        match self.after_replay(name, 0) {
+            Readiness::After { ms, .. } => {
+                Ok(Wait { ms, replay: (ms > 0).then(|| (name.clone(), ms)), degrades: false })
+            }
+            _ => Err(Blocker {
+                why: reason!(blocked_by_replay, instance = name),
+                awaited: vec![name.clone()],
+            }),
+        }
+    }
+
+    /// A standby of a primary that keeps running.
+    fn unmoved(&self, name: &InstanceName) -> Readiness {
+        let health = &self.health;
+        if let Some(unfit) = self.unfit(name, true) {
+            return unfit;
+        }
+        match health.relay_of(name) {
+            _ if self.events.contains(&Event::Crash(name.clone())) => {
+                self.after_replay(name, REJOIN_MS)
+            }
+            // A standby returns to the primary when its relay has been silent for that long.
+            Some(relay) if self.is_stopped(relay) => self.after_replay(name, SILENT_MS),
+            Some(_) => Readiness::Relayed,
+            None => Readiness::NOW,
+        }
+    }
+
+    /// An instance that must open a new stream.
+    fn reconnected(&self, name: &InstanceName) -> Readiness {
+        let health = &self.health;
+        let Some(seen) = health.seen(name) else { return self.missing(name) };
+        if name == health.primary {
+            let kinds = [ConditionKind::StartsFail, ConditionKind::DiskFull];
+            let can_start = kinds.iter().all(|kind| seen.condition(*kind).is_none());
+            return match can_start && !self.is_stopped(name) {
+                true => Readiness::After { ms: REJOIN_MS, replay_ms: 0 },
+                false => self.missing(name),
+            };
+        }
+        if seen.is_delayed() || seen.run != Run::Standby || seen.position.is_none() {
+            return self.missing(name);
+        }
+        // Without a primary no standby streams, which says nothing against any of them.
+        let should_stream = health.seen(health.primary).is_some_and(|it| it.run == Run::Primary);
+        self.unfit(name, should_stream).unwrap_or_else(|| self.after_replay(name, 0))
+    }
+
+    /// `None`: nothing speaks against counting on this standby.
+    fn unfit(&self, name: &InstanceName, should_stream: bool) -> Option<Readiness> {
+        let health = &self.health;
+        let is_leaving =
+            health.seen(name).is_some_and(|it| it.condition(ConditionKind::HostStops).is_some());
+        let is_quarantined =
+            health.role.instances.get(name).is_none_or(|it| it.quarantined.is_some());
+        let lacks_stream =
+            should_stream && !health.streams(name) && !leaves_out(Mutant::ForecastSeesStreams);
+        if name == health.primary
+            || self.is_stopped(name)
+            || is_leaving
+            || is_quarantined
+            || lacks_stream
+        {
+            return Some(self.missing(name));
+        }
+        self.lags_more(name).then(|| Readiness::Unknown(reason!(blocked_by_lag, instance = name)))
+    }
+
+    fn missing(&self, name: &InstanceName) -> Readiness {
+        let Health { view, spec, .. } = self.health;
+        let is_delayed =
+            view.state.upkeep().get(&spec.name).is_some_and(|it| it.settings.delays(name))
+                || self.health.seen(name).is_some_and(|seen| seen.is_delayed());
+        if self.is_stopped(name) || is_delayed { Readiness::Gone } else { Readiness::Absent }
+    }
+
+    /// Whether a standby is far behind, while the events stop an instance that is not. If all standbys lag, the
+    /// loss of one of them makes nothing worse.
+    fn lags_more(&self, name: &InstanceName) -> bool {
+        let health = &self.health;
+        let is_behind =
+            |one| health.seen(health.primary).is_some_and(|it| lags(it, health.seen(one)));
+        let mut names = health.spec.instances.iter().map(|one| &one.name);
+        is_behind(name)
+            && names.any(|one| {
+                self.is_stopped(one)
+                    && (one == health.primary || health.may_stream(one) && !is_behind(one))
+            })
+    }
+
+    /// PostgreSQL opens a stream only when it has replayed all WAL on its disk.
+    fn after_replay(&self, name: &InstanceName, delay_ms: u64) -> Readiness {
+        let Health { view, spec, .. } = self.health;
+        match view.facts.replay_time(&spec.name, name) {
+            _ if leaves_out(Mutant::ForecastSeesReplay) => Readiness::NOW,
+            ReplayTime::Ms(replay_ms) => {
+                Readiness::After { ms: delay_ms.max(replay_ms), replay_ms }
+            }
+            ReplayTime::Unknown => Readiness::Unknown(reason!(blocked_by_replay, instance = name)),
+        }
+    }
+}
+
+/// The standbys of one primary after the events.
+pub(super) struct Standbys<'s> {
+    health: Health<'s>,
+    primary: &'s InstanceName,
+    reconnects: bool,
+    readiness: BTreeMap<&'s InstanceName, Readiness>,
+}
+
+impl Standbys<'_> {
+    /// Whether a standby with a running agent receives all WAL, at the latest after a known time.
+    pub fn has_copy(&self) -> bool {
+        self.readiness.iter().any(|(name, readiness)| {
+            matches!(readiness, Readiness::After { .. } | Readiness::Relayed)
+                && self.health.seen(name).is_some()
+        })
+    }
+
+    /// The wanted standbys that are not ready, and could become so.
+    pub fn awaited(&self, is_wanted: impl Fn(&InstanceName) -> bool) -> Vec<InstanceName> {
+        let is_awaited = |(name, readiness): &(&&InstanceName, &Readiness)| match readiness {
+            Readiness::Unknown(_) | Readiness::Absent => is_wanted(name),
+            Readiness::Gone => false,
+            Readiness::After { .. } | Readiness::Relayed => {
+                is_wanted(name) && self.health.seen(name).is_none()
+            }
+        };
+        self.readiness.iter().filter(is_awaited).map(|(name, _)| (*name).clone()).collect()
+    }
+
+    /// How long commits wait for their standbys.
+    pub fn wait(&self, coordinators: &Coordinators, is_rpo_lifted: bool) -> Result<Wait, Blocker> {
+        let has_majority = coordinators.have_majority();
+        let for_sync = self.wait_for_sync_set(has_majority)?;
+        let rpo_ms = self.health.spec.policy.placement.hard_rpo_ms();
+        let Some(rpo_ms) =
+            rpo_ms.filter(|_| !is_rpo_lifted && !leaves_out(Mutant::ForecastSeesRpo))
+        else {
+            return Ok(for_sync);
+        };
+        Ok(for_sync.and(self.wait_for_other_region(rpo_ms, has_majority)?))
+    }
+
+    /// Whether each of these standbys keeps its stream without an interruption.
+    fn all_stay<'n>(&self, mut names: impl Iterator<Item = &'n InstanceName>) -> bool {
+        names.all(|name| self.readiness.get(name) == Some(&Readiness::NOW))
+    }
+
+    fn wait_for_sync_set(&self, has_majority: bool) -> Result<Wait, Blocker> {
+        let Health { view, spec, role, .. } = self.health;
+        if spec.policy.mode == Mode::Lease {
+            return Ok(Wait::default());
+        }
+        let is_met = |set: &SyncSet| {
+            let members = set.members.iter().filter(|name| self.all_stay([*name].into_iter()));
+            members.count() >= set.k as usize
+        };
+        if !self.reconnects && role.set.as_ref().is_some_and(is_met) {
+            return Ok(Wait::default());
+        }
+        let policy = view.state.policy_in_force(&spec.name);
+        let (policy, peers) =
+            (policy.as_ref().unwrap_or(&spec.policy), self.health.peers(self.primary, |_| true));
+        let enough = self.earliest(&peers, |ready| spec.are_enough(policy, self.primary, ready));
+        // Only the coordinators can give the primary another sync set.
+        let degraded = Wait { ms: SET_CHANGE_MS, replay: None, degrades: true };
+        match enough.filter(|_| has_majority) {
+            Some(wait)
+                if wait.ms > SET_CHANGE_MS && policy.on_too_few_sync == TooFewSync::Degrade =>
+            {
+                Ok(degraded)
+            }
+            Some(wait) if self.reconnects && self.loses_none_of(&peers) => Ok(wait),
+            Some(wait) => Ok(Wait { ms: wait.ms.max(SET_CHANGE_MS), ..wait }),
+            None if has_majority && policy.on_too_few_sync == TooFewSync::Degrade => Ok(degraded),
+            None => Err(self.blocker(&peers, reason!(blocked_by_sync_set))),
+        }
+    }
+
+    /// Whether no member of the new sync set is expected to fail to connect. A grant leaves out the standbys
+    /// that are gone.
+    fn loses_none_of(&self, peers: &BTreeSet<InstanceName>) -> bool {
+        let fails = |name| {
+            matches!(self.readiness.get(name), Some(Readiness::Unknown(_) | Readiness::Absent))
+        };
+        !peers.iter().any(fails)
+    }
+
+    /// H7: commits return only while a standby of another region has confirmed a recent one.
+    fn wait_for_other_region(&self, rpo_ms: u64, has_majority: bool) -> Result<Wait, Blocker> {
+        let Health { view, spec, .. } = self.health;
+        let remote = BTreeSet::from_iter(spec.remote_heirs(self.primary).cloned());
+        let slack_ms = rpo_ms.saturating_sub(BLOCK_LEAD_MS);
+        let keeps_up = |name: &InstanceName| {
+            let position = self.health.seen(name).and_then(|seen| seen.position);
+            position.is_none_or(|at| self.health.behind_ms(at) <= slack_ms)
+        };
+        // The primary stays bound to each witness of its last renewal until another renewal commits.
+        let case = Case::of(view.state, &spec.name, None);
+        let witnesses = case.and_then(|case| case.hard_rpo()).map(|(_, witnesses)| witnesses);
+        if !has_majority && !witnesses.is_some_and(|all| self.all_stay(all.iter())) {
+            return Err(self.blocker(&remote, reason!(blocked_by_rpo)));
+        }
+        let Some(wait) = self.earliest(&remote, |ready| ready.iter().any(keeps_up)) else {
+            let mut blocker = self.blocker(&remote, reason!(blocked_by_rpo));
+            let is_slow = |name: &&InstanceName| self.readiness[*name].ms().is_some();
+            blocker.awaited.extend(remote.iter().filter(is_slow).cloned());
+            return Err(blocker);
+        };
+        // A new primary has no confirmation yet, so its commits are blocked from the start.
+        let ms = if self.reconnects { wait.ms } else { wait.ms.saturating_sub(slack_ms) };
+        Ok(Wait { ms, replay: wait.replay.filter(|_| ms > 0), degrades: false })
+    }
+
+    /// The time after which enough of these standbys are ready; `None`: they never are, as far as is known.
+    fn earliest(
+        &self,
+        names: &BTreeSet<InstanceName>,
+        are_enough: impl Fn(&BTreeSet<InstanceName>) -> bool,
+    ) -> Option<Wait> {
+        let mut order =
+            Vec::from_iter(names.iter().filter_map(|name| match self.readiness.get(name)? {
+                Readiness::After { ms, replay_ms } => Some((*ms, *replay_ms, name)),
+                _ => None,
+            }));
+        order.sort();
+        let (mut ready, mut wait, mut order) =
+            (BTreeSet::new(), Wait::default(), order.into_iter());
+        while !are_enough(&ready) {
+            let (ms, replay_ms, name) = order.next()?;
+            ready.insert(name.clone());
+            let replay = (replay_ms > 0).then(|| (name.clone(), replay_ms));
+            wait = Wait { ms, replay, degrades: false };
+        }
+        Some(wait)
+    }
+
+    /// A standby that runs explains the wait better than `otherwise` does.
+    fn blocker(&self, needed: &BTreeSet<InstanceName>, otherwise: Reason) -> Blocker {
+        let unknown = needed.iter().find_map(|name| match self.readiness.get(name)? {
+            Readiness::Unknown(why) => Some(why.clone()),
+            _ => None,
+        });
+        Blocker {
+            why: unknown.unwrap_or(otherwise),
+            awaited: self.awaited(|name| needed.contains(name)),
+        }
+    }
+}

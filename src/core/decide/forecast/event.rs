@@ -1,0 +1,172 @@
+//! The hypothetical events of a forecast, and the instances and coordinators that they stop.
+
+use std::fmt;
+
+use crate::decide::voters::Voter;
+use crate::id::{InstanceName, Locality, NodeId, Shared};
+use crate::mutant::{Mutant, leaves_out};
+use crate::spec::InstanceSpec;
+use crate::state::moves::Area;
+
+/// What a forecast assumes to happen.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Event {
+    /// This instance stops without warning, together with its agent, and stays down. The rest of its host
+    /// keeps running.
+    Kill(InstanceName),
+    /// Its postmaster dies, and its agent keeps running.
+    Crash(InstanceName),
+    /// The host loses power, with all its instances and coordinators.
+    HostDown(Host),
+    /// The host shuts down cleanly, so that a primary on it first tries to switch over.
+    Shutdown(Host),
+    /// All hosts of the zone or region lose power, including those of coordinators.
+    Down(Area),
+    /// This standby lacks the WAL of so many milliseconds.
+    Lag(InstanceName, u64),
+    /// Its agent reaches no coordinator for so many milliseconds.
+    Cut(InstanceName, u64),
+    /// A switchover to this standby begins.
+    Switchover(InstanceName),
+    /// This standby has been promoted. The forecast skips the question whether Regent would do that, and only
+    /// tells whether the standby could then accept writes.
+    Promoted(InstanceName),
+}
+
+impl Event {
+    /// Whether the event happens to this instance.
+    pub fn hits(&self, one: &InstanceSpec) -> bool {
+        match self {
+            Self::Down(area) => area.holds(&one.locality),
+            Self::HostDown(host) | Self::Shutdown(host) => host.runs(one),
+            Self::Kill(name)
+            | Self::Crash(name)
+            | Self::Lag(name, _)
+            | Self::Cut(name, _)
+            | Self::Switchover(name)
+            | Self::Promoted(name) => *name == one.name,
+        }
+    }
+
+    /// Whether the event stops this instance and its agent.
+    pub fn stops(&self, one: &InstanceSpec) -> bool {
+        matches!(self, Self::Kill(_) | Self::HostDown(_) | Self::Shutdown(_) | Self::Down(_))
+            && self.hits(one)
+    }
+
+    /// Whether the event stops a coordinator at this place.
+    pub fn stops_coordinator(&self, place: &Locality) -> bool {
+        match self {
+            Self::Down(area) => area.holds(place),
+            Self::HostDown(host) | Self::Shutdown(host) => {
+                host.is_at(place) && !leaves_out(Mutant::ForecastSeesHosts)
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether the event may stop a coordinator at this place, which the declarations do not tell.
+    fn may_stop_coordinator(&self, place: &Locality) -> bool {
+        matches!(self, Self::HostDown(host) | Self::Shutdown(host) if host.may_be_at(place))
+    }
+}
+
+/// One machine. Regent knows what shares a machine only from the declared `locality.host`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Host {
+    /// An empty region or zone matches any.
+    place: Locality,
+    /// The instance that identifies the machine if `place` has no host name.
+    instance: Option<InstanceName>,
+}
+
+impl Host {
+    /// The host of an instance.
+    pub fn of(one: &InstanceSpec) -> Self {
+        let instance = one.locality.host.is_empty().then(|| one.name.clone());
+        Self { place: one.locality.clone(), instance }
+    }
+
+    /// The host with this `locality.host`.
+    pub fn at(place: Locality) -> Self {
+        Self { place, instance: None }
+    }
+
+    /// Whether an instance runs on this host. An instance that declares no host is recognised by its address.
+    pub fn runs(&self, one: &InstanceSpec) -> bool {
+        let address = one.address.rsplit_once(':').map(|(host, _)| host.trim_matches(['[', ']']));
+        match &self.instance {
+            Some(name) => *name == one.name && self.place == one.locality,
+            None if one.locality.host.is_empty() => address == Some(&self.place.host),
+            None => self.is_at(&one.locality),
+        }
+    }
+
+    /// Whether a declared place is this host.
+    pub fn is_at(&self, place: &Locality) -> bool {
+        self.place.shares(place) == Shared::Host
+    }
+
+    /// Whether a place could be this host, although one of the two has no host name.
+    pub fn may_be_at(&self, place: &Locality) -> bool {
+        let named = |at: &Locality| Locality { host: "host".to_owned(), ..at.clone() };
+        (self.place.host.is_empty() || place.host.is_empty())
+            && named(&self.place).shares(&named(place)) == Shared::Host
+    }
+}
+
+impl fmt::Display for Host {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.instance {
+            Some(instance) => write!(f, "the host of {instance}"),
+            None => f.write_str(&self.place.host),
+        }
+    }
+}
+
+/// The voting coordinators after the events.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Coordinators {
+    /// The number of voters; 0: the caller has named none, because its events stop none.
+    pub count: usize,
+    /// The voters that the events stop.
+    pub stopped: Vec<NodeId>,
+    /// The other voters that are unreachable or behind already.
+    pub absent: Vec<NodeId>,
+    /// A running voter that may share a stopped host, if its loss would end the majority.
+    pub unplaced: Option<NodeId>,
+    /// The Raft leader is among the stopped voters.
+    pub loses_leader: bool,
+}
+
+impl Coordinators {
+    /// The effect of these events on these voters.
+    pub fn after(events: &[Event], voters: &[Voter]) -> Self {
+        let mut this = Self { count: voters.len(), ..Self::default() };
+        for voter in voters {
+            if events.iter().any(|event| event.stops_coordinator(&voter.place)) {
+                this.stopped.push(voter.node);
+                this.loses_leader |= voter.leads;
+            } else if !voter.is_current && !voter.leads {
+                this.absent.push(voter.node);
+            } else if events.iter().any(|event| event.may_stop_coordinator(&voter.place)) {
+                this.unplaced = Some(voter.node);
+            }
+        }
+        // A cluster that never has a spare voter is a finding of `regent doctor`, and no news here.
+        let lacks_spare =
+            !this.absent.is_empty() && this.left().saturating_sub(1) * 2 <= this.count;
+        this.unplaced = this.unplaced.filter(|_| lacks_spare && this.stopped.is_empty());
+        this
+    }
+
+    /// The number of voters that keep running.
+    pub fn left(&self) -> usize {
+        self.count - self.stopped.len() - self.absent.len()
+    }
+
+    /// Whether enough voters are left to commit. The present leader proves that for events that stop none.
+    pub fn have_majority(&self) -> bool {
+        self.stopped.is_empty() || self.left() * 2 > self.count
+    }
+}

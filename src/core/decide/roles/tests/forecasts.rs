@@ -1,0 +1,214 @@
+//! The forecast, and the answers of the stop check and of an evacuation that rest on it.
+
+use super::bench::*;
+use super::permits::settle;
+use super::regions::over_regions;
+use super::restarts::{ALL, RESTART, ask, told};
+use crate::authz::Principal;
+use crate::command::{Command, Expect, RoleCommand, SpecCommand};
+use crate::decide::forecast::{Event, Forecast, Forecaster, Host, NextFailover, may_shut_down};
+use crate::decide::health::Health;
+use crate::decide::moves::plan::left;
+use crate::decide::roles::View;
+use crate::decide::voters::Voter;
+use crate::id::{Locality, NodeId, Nonce};
+use crate::lease::skew::SkewVerdict;
+use crate::role::condition::{Condition, ConditionKind};
+use crate::role::{HoldPromise, RpoPromise};
+use crate::spec::{CoordinatorLoss, InstanceSettings, Mode, OnRpo, Settings, SyncScope};
+use crate::state::moves::Area;
+use crate::state::version::{EVIDENCE_LEVEL, FEATURE_LEVEL};
+use crate::time::WallMs;
+
+const MIB: u64 = 1 << 20;
+
+fn view(bench: &Bench) -> View<'_> {
+    let (Bench { state, facts, now, .. }, skew) = (bench, SkewVerdict::Agrees);
+    View { state, facts, term: Some(1), skew, now: at(*now), wall: WallMs(*now) }
+}
+
+fn host(name: &str) -> Locality {
+    Locality { host: name.into(), ..Locality::default() }
+}
+
+/// A coordinator on each of these hosts. The first one leads, and one whose host ends in `!` is down.
+fn voters(hosts: &str) -> Vec<Voter> {
+    let voter = |(id, name): (u64, &str)| Voter {
+        node: NodeId(id),
+        place: host(name.trim_end_matches('!')),
+        leads: id == 1,
+        is_current: !name.ends_with('!'),
+    };
+    (1..).zip(hosts.split(' ')).map(voter).collect()
+}
+
+fn may_reboot(bench: &Bench, name: &str, coordinators: &str) -> Vec<String> {
+    let specs = bench.state.services().values().map(|row| &row.spec);
+    let verdicts = may_shut_down(&view(bench), &Host::at(host(name)), &voters(coordinators), specs);
+    verdicts.iter().map(|it| format!("{}: {}", it.answer.word(), it.why)).collect()
+}
+
+fn may_stop(bench: &Bench, who: &str) -> String {
+    let answer = Health::of(&view(bench), &service()).unwrap().may_stop_now(&name(who));
+    format!("{}: {}", answer.word(), answer.why())
+}
+
+fn forecast(bench: &Bench, event: Event) -> Forecast {
+    Forecaster::new(&view(bench), &[event], &[], None).of(&service())
+}
+
+fn with_delayed_c(level: u32) -> Bench {
+    let mut bench = Bench::established_at(spec(Mode::Lease), level);
+    let parameters = [("recovery_min_apply_delay".to_owned(), "1h".to_owned())].into();
+    let own = InstanceSettings { parameters, never_sync: true, ..Default::default() };
+    let settings = Settings { instances: [(name("c"), own)].into(), ..Default::default() };
+    let mut spec = Box::new(spec(Mode::Lease));
+    spec.instances[2].priority = 0;
+    let put = SpecCommand::Put { spec, expect: Expect::Any, settings: Some(Box::new(settings)) };
+    bench.apply(Command::Spec(put));
+    let delayed =
+        Condition { kind: ConditionKind::ReplayDelayed, since_ms: 0, detail: String::new() };
+    bench.says("c", |seen| seen.conditions.push(delayed));
+    bench
+}
+
+fn end_stream_of_c(bench: &mut Bench) {
+    bench.says("c", |seen| seen.receiver = None);
+    bench.says("a", |seen| seen.senders.retain(|it| it.to != name("c")));
+}
+
+#[test]
+fn a_delayed_standby_is_a_copy_only_while_it_streams() {
+    let mut bench = with_delayed_c(FEATURE_LEVEL);
+    assert!(may_stop(&bench, "b").starts_with("safe"));
+    end_stream_of_c(&mut bench);
+    let alone = "unprotected: only a has the newest commits until its standby is back";
+    assert_eq!(may_stop(&bench, "b"), alone);
+    assert_eq!(may_reboot(&bench, "h1", "n1 n2 n3"), [alone]);
+
+    let mut older = with_delayed_c(EVIDENCE_LEVEL - 1);
+    end_stream_of_c(&mut older);
+    assert_eq!(
+        may_stop(&older, "b"),
+        "waits: without b, the service needs c to stream and keep up"
+    );
+}
+
+#[test]
+fn a_restart_takes_a_delayed_standby_after_the_other_standbys() {
+    let mut bench = Bench::established(spec(Mode::Lease));
+    let delayed =
+        Condition { kind: ConditionKind::ReplayDelayed, since_ms: 0, detail: String::new() };
+    bench.says("b", |seen| seen.conditions.push(delayed));
+    ask(&mut bench, RESTART, &[]);
+    assert_eq!(told(&bench), ["c"]);
+}
+
+#[test]
+fn a_host_waits_while_the_majority_needs_its_coordinator() {
+    let bench = Bench::established(spec(Mode::Quorum));
+    let copy = "safe: writes continue, and a standby keeps a complete copy";
+    let majority = "safe: 2 of 3 coordinators keep running, which is a majority";
+    assert_eq!(may_reboot(&bench, "h1", "h0 h1 h2"), [majority, copy]);
+    let waits =
+        "waits: only 1 of 3 coordinators would be left, because these are unreachable or behind: 3";
+    assert_eq!(may_reboot(&bench, "h1", "h0 h1 h2!")[0], waits);
+    assert_eq!(
+        may_reboot(&bench, "h2", "h0 h1 h2!"),
+        [majority, copy],
+        "that coordinator is down anyway"
+    );
+    assert!(may_reboot(&bench, "h1", "h1")[0].starts_with("unprotected: only 0 of 1"));
+    let unplaced = &may_reboot(&bench, "h1", "h0  h2!")[0];
+    assert!(
+        unplaced.starts_with("waits") && unplaced.contains("if coordinator 2 runs on"),
+        "{unplaced}"
+    );
+
+    let next =
+        |hosts| NextFailover::of(&view(&bench), &service(), &voters(hosts), None).unwrap().what;
+    assert!(next("h0 h1 h2").to_string().contains("b or c takes over"));
+    assert!(
+        next("h0 h1 h2!").to_string().contains("no standby takes over: only 1 of 3 coordinators")
+    );
+}
+
+#[test]
+fn a_hold_in_lease_mode_ends_with_the_host_of_a_witness_and_the_last_coordinator() {
+    let mut spec = spec(Mode::Lease);
+    spec.policy.on_coordinator_loss = CoordinatorLoss::Hold;
+    let mut bench = Bench::established(spec);
+    bench.promises.hold = Some(HoldPromise { witnesses: [name("b")].into(), run: Nonce(9) });
+    bench.run(1_000);
+    assert!(may_reboot(&bench, "h1", "h1")[1].starts_with("pauses: writes stop"));
+    assert!(may_reboot(&bench, "h2", "h2")[1].starts_with("safe"));
+}
+
+#[test]
+fn the_host_of_a_primary_may_reboot_only_if_the_primary_would_switch_over() {
+    let mut bench = Bench::established(spec(Mode::Quorum));
+    settle(&mut bench);
+    let said = &may_reboot(&bench, "h0", "n1 n2 n3")[0];
+    assert!(said.starts_with("safe: the primary a switches over to b or c; writes pause for"), "{said}");
+    let pause = RoleCommand::SetPause { paused: true, reason: "work".into() };
+    bench.apply_as(&Principal::cluster(), Command::Role(service(), pause));
+    let said = &may_reboot(&bench, "h0", "n1 n2 n3")[0];
+    assert!(said.starts_with("pauses: writes stop") && said.contains("paused"), "{said}");
+}
+
+/// `a` and `b` are in one region, and `c` in another.
+fn with_hard_rpo() -> Bench {
+    let mut spec = spec(Mode::Lease);
+    spec.instances = over_regions(SyncScope::Region).instances;
+    (spec.policy.placement.on_rpo, spec.policy.placement.rpo_ms) = (OnRpo::Block, 5_000);
+    let mut bench = Bench::established(spec);
+    bench.promises.rpo = Some(RpoPromise { ms: 5_000, witnesses: [name("c")].into() });
+    bench.agents.values_mut().for_each(|sim| sim.wal.end.0 += 1_000 * MIB);
+    bench.run(2_000);
+    bench
+}
+
+#[test]
+fn under_a_hard_rpo_a_local_switchover_waits_for_the_replay_of_the_other_region() {
+    let mut bench = with_hard_rpo();
+    let switchover = |bench: &Bench| forecast(bench, Event::Switchover(name("b")));
+    assert!(switchover(&bench).pause_ms.unwrap() < 3_000);
+    for mib in (25..30).rev() {
+        bench.says("c", |seen| seen.replay_lag_bytes = mib * MIB);
+        bench.decide_for(&ALL, 1_000);
+    }
+    let slow = switchover(&bench);
+    assert!(
+        slow.pause_ms.unwrap() > 25_000 && slow.to_string().ends_with("for the replay of c"),
+        "{slow}"
+    );
+    assert!(may_reboot(&bench, "h0", "n1 n2 n3")[0].starts_with("waits"));
+
+    let mut bench = with_hard_rpo();
+    bench.says("c", |seen| seen.replay_lag_bytes = 2 * MIB);
+    bench.decide_for(&ALL, 3_000);
+    let stalled = switchover(&bench);
+    assert!(
+        !stalled.takes_writes() && stalled.to_string().contains("unknown time, until c"),
+        "{stalled}"
+    );
+}
+
+#[test]
+fn an_area_is_needed_for_its_primary_for_a_hard_rpo_and_for_the_majority() {
+    let area = |region: &str| Area { region: region.into(), zone: String::new() };
+    let regions = crate::decide::voters::tests::voters("eu eu us");
+    let bench = Bench::established(over_regions(SyncScope::Region));
+    assert_eq!(left(&area("us"), &view(&bench), &regions), [""; 0]);
+    assert_eq!(left(&area("eu"), &view(&bench), &regions).len(), 3);
+    let needed = left(&area("us"), &view(&with_hard_rpo()), &regions);
+    assert!(matches!(&needed[..], [one] if one.contains("the hard RPO would block")), "{needed:?}");
+    let mut short = regions;
+    short[1].is_current = false;
+    assert!(left(&area("us"), &view(&bench), &short)[0].contains("only 1 of 3 voters"));
+
+    let bench = Bench::established(over_regions(SyncScope::Regions));
+    assert!(
+        left(&area("us"), &view(&bench), &[])[0].ends_with("its commits would wait for a standby")
+    );
+}

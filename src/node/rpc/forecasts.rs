@@ -1,0 +1,182 @@
+//! The calls that only predict: `Simulate`, `PreviewRoleChange` and `CheckShutdown`. They work on copies, so
+//! that no lock is held while they compute.
+
+use std::collections::BTreeSet;
+
+use regent_core::authz::Principal;
+use regent_core::command::Command;
+use regent_core::decide::forecast::{Event, Fate, Forecaster, Host, may_shut_down};
+use regent_core::decide::roles::View;
+use regent_core::decide::voters::Voter;
+use regent_core::id::{Locality, ServiceName};
+use regent_core::spec::ServiceSpec;
+use regent_rpc::convert::drills::{events_in, forecast_out, stop_verdict_out};
+use regent_rpc::convert::{Invalid, status};
+use regent_rpc::pb::v1;
+use tonic::Status;
+
+use super::drills::services;
+use crate::context::NodeContext;
+
+/// Services of one call of `Simulate`. Each takes up to some milliseconds.
+const FORECASTS_AT_ONCE: usize = 100;
+/// An answer lists at most this many hosts, services or instances beside its verdicts.
+const MAX_NAMED: usize = 10;
+
+impl NodeContext {
+    /// Calls `predict` with copies of the state and of the agents' reports, and with the voters.
+    fn with_copies<T>(&self, predict: impl FnOnce(&View<'_>, &[Voter]) -> T) -> T {
+        let (voters, state) = (self.placed_voters(), self.state.read().clone());
+        // The clock is read first, or a slow copy would make the reports look old.
+        let (skew, now, wall) = (self.comparison.skew(), self.clock.now(), self.clock.wall());
+        let facts = self.observations.facts().clone();
+        predict(&View { state: &state, facts: &facts, term: None, skew, now, wall }, &voters)
+    }
+
+    /// The timeout of the fence hook, if there is one.
+    pub(super) fn fence_hook_ms(&self) -> Option<u64> {
+        let hooks = &self.config.hooks;
+        (!hooks.fence.is_empty()).then_some(hooks.timeout_ms)
+    }
+}
+
+pub(super) fn simulate(
+    context: &NodeContext,
+    request: &v1::SimulateRequest,
+) -> Result<v1::SimulateResponse, Status> {
+    let named = events_in(request)?;
+    context.with_copies(|view, voters| {
+        let specs = services(view.state, &request.service)?;
+        let hits =
+            |event: &Event, spec: &ServiceSpec| spec.instances.iter().any(|one| event.hits(one));
+        let mut events = Vec::new();
+        for (event, name) in named {
+            let has_voter = voters.iter().any(|it| event.stops_coordinator(&it.place));
+            if !has_voter && !specs.iter().any(|spec| hits(&event, spec)) {
+                let what = format!("no instance matches {name}");
+                return Err(Invalid::new("faults", what, "see `regent services show`").into());
+            }
+            // The request means the whole host of an instance, with the coordinators and other services on it.
+            let Event::Kill(instance) = &event else {
+                events.push(event);
+                continue;
+            };
+            for one in specs.iter().filter_map(|spec| spec.instance(instance)) {
+                let event = Event::HostDown(Host::of(one));
+                if !events.contains(&event) {
+                    events.push(event);
+                }
+            }
+        }
+        let mut forecaster = Forecaster::new(view, &events, voters, context.fence_hook_ms());
+        let nodes_keep_majority = forecaster.coordinators().have_majority();
+        let mut hit = specs.into_iter().filter(|spec| {
+            spec.name.as_str() > request.after.as_str()
+                && (!nodes_keep_majority || events.iter().any(|event| hits(event, spec)))
+        });
+        let page = hit.by_ref().take(FORECASTS_AT_ONCE);
+        let forecasts =
+            page.map(|spec| forecast_out(&spec.name, forecaster.of(&spec.name))).collect();
+        let (stamp, more) = (Some(context.stamp(view.state, 0)), hit.next().is_some());
+        Ok(v1::SimulateResponse { stamp, nodes_keep_majority, forecasts, more })
+    })
+}
+
+pub(super) fn preview(
+    context: &NodeContext,
+    service: &ServiceName,
+    (by, command): (Principal, Command),
+) -> v1::PreviewRoleChangeResponse {
+    context.with_copies(|view, voters| {
+        let forecaster = Forecaster::new(view, &[], voters, context.fence_hook_ms());
+        let forecast = forecaster.of_request(service, by, command);
+        // The goal of a role change is a new primary that accepts writes.
+        let is_in_vain = match forecast.fate {
+            Fate::Stays | Fate::Stuck => true,
+            Fate::Changes => !forecast.takes_writes(),
+            Fate::Asks => false,
+        };
+        let missed = forecast.miss.as_ref().map(ToString::to_string);
+        v1::PreviewRoleChangeResponse {
+            stamp: Some(context.stamp(view.state, 0)),
+            missed: missed.or_else(|| is_in_vain.then(|| forecast.to_string())).unwrap_or_default(),
+            forecast: Some(forecast_out(service, forecast)),
+        }
+    })
+}
+
+pub(super) fn check_shutdown(
+    context: &NodeContext,
+    caller: &Principal,
+    request: &v1::CheckShutdownRequest,
+) -> Result<v1::CheckShutdownResponse, Status> {
+    let members = context.leadership.status().members;
+    context.with_copies(|view, voters| {
+        let (all, checked) = (services(view.state, "")?, services(view.state, &request.service)?);
+        let (host, name) = match (&request.host, &checked[..]) {
+            (None, [spec]) if !request.service.is_empty() => {
+                let one = spec.instances.iter().find(|one| one.name.as_str() == request.instance);
+                let one = one.ok_or_else(|| status::not_found("instance", &request.instance))?;
+                (Host::of(one), one.locality.host.clone())
+            }
+            (Some(v1::Locality { region, zone, host }), _) if request.service.is_empty() => {
+                let place =
+                    Locality { region: region.clone(), zone: zone.clone(), host: host.clone() };
+                let coordinators = Vec::from_iter(members.iter().map(|(_, it, _)| &it.locality));
+                (known_host(place, &all, &coordinators)?, host.clone())
+            }
+            _ => return Err(Invalid::new("host", "name a host or an instance", "not both").into()),
+        };
+        let verdicts = may_shut_down(view, &host, voters, checked.iter().copied());
+        let reach = view.state.reach(caller);
+        let others = all.iter().filter(|spec| {
+            !checked.iter().any(|it| it.name == spec.name)
+                && reach.sees(&spec.name)
+                && spec.instances.iter().any(|one| host.runs(one))
+        });
+        Ok(v1::CheckShutdownResponse {
+            stamp: Some(context.stamp(view.state, 0)),
+            verdicts: verdicts.iter().map(stop_verdict_out).collect(),
+            host: name,
+            unchecked_services: others.take(MAX_NAMED).map(|spec| spec.name.to_string()).collect(),
+            unplaced: unplaced(&host, voters, &checked).take(MAX_NAMED).collect(),
+        })
+    })
+}
+
+/// A misspelt name must not pass as a host on which nothing runs.
+fn known_host(
+    place: Locality,
+    specs: &[&ServiceSpec],
+    coordinators: &[&Locality],
+) -> Result<Host, Status> {
+    let (host, instances) = (Host::at(place), || specs.iter().flat_map(|spec| &spec.instances));
+    if instances().any(|one| host.runs(one)) || coordinators.iter().any(|at| host.is_at(at)) {
+        return Ok(host);
+    }
+    let places = instances().map(|one| &one.locality).chain(coordinators.iter().copied());
+    let names = BTreeSet::from_iter(places.map(|at| at.host.as_str()).filter(|it| !it.is_empty()));
+    let hint = match Vec::from_iter(names.into_iter().take(MAX_NAMED)).join(", ") {
+        none if none.is_empty() => {
+            "declare locality.host for each instance and coordinator".to_owned()
+        }
+        some => format!("use the name in locality.host, such as {some}"),
+    };
+    Err(Invalid::new("host", format!("no instance or coordinator is declared on {host}"), hint)
+        .into())
+}
+
+/// The voters and instances that may be on the host, although no declaration says so.
+fn unplaced<'a>(
+    host: &'a Host,
+    voters: &'a [Voter],
+    specs: &'a [&ServiceSpec],
+) -> impl Iterator<Item = String> + 'a {
+    let voters = voters.iter().filter(|it| host.may_be_at(&it.place));
+    let instances = specs.iter().flat_map(move |spec| {
+        let unknown =
+            spec.instances.iter().filter(|one| host.may_be_at(&one.locality) && !host.runs(one));
+        unknown.map(|one| format!("{}/{}", spec.name, one.name))
+    });
+    voters.map(|it| format!("coordinator {}", it.node)).chain(instances)
+}
