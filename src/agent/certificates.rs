@@ -36,6 +36,7 @@ pub async fn watch(
                 bundle.get(..16).and_then(|it| u64::from_str_radix(it, 16).ok()),
             ));
         }
+        let _ = reports.send(Report::CertificateEnd(tls.valid_until()));
         served = match server.as_ref().filter(|(_, guard)| guard.is_running()) {
             Some((engine, guard)) => engine.served(served.as_ref(), guard).await.unwrap_or(served),
             None => None,

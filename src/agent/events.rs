@@ -142,7 +142,10 @@ impl Agent {
             Report::Prepared(operation) => Sense::Checkpointed(operation),
             Report::Sessions(lowered) => Sense::Sessions(lowered),
             Report::Condition(kind, detail) => Sense::Condition(kind, detail),
-            Report::Bundle(_) | Report::DataBytes(_) | Report::FailoverSlots(_) => {
+            Report::Bundle(_)
+            | Report::CertificateEnd(_)
+            | Report::DataBytes(_)
+            | Report::FailoverSlots(_) => {
                 return Ok(Event::Tick);
             }
             Report::Tried => {

@@ -25,6 +25,7 @@ pub fn measure(gauges: &mut Gauges, report: &Report) {
             gauges.commit_us = has_returned.then(|| regent_fencer::clock::now().since(begun).0);
         }
         Report::Bundle(hash) => gauges.bundle = hash,
+        Report::CertificateEnd(at) => gauges.certificate_end = Some(at),
         Report::DataBytes(bytes) => gauges.data_bytes = bytes,
         Report::FailoverSlots(has_slots) => gauges.has_failover_slots = has_slots,
         Report::Felt(Feeling::Idle) => gauges.commit_us = None,

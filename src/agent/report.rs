@@ -17,6 +17,8 @@ pub enum Report {
     Tried,
     /// The beginning of the SHA-256 of the loaded bundle of authorities.
     Bundle(Option<u64>),
+    /// When the agent's own certificate expires.
+    CertificateEnd(regent_core::time::WallMs),
     /// The size of the data directory.
     DataBytes(Option<u64>),
     /// Whether the primary has logical slots of which the standbys keep copies.

@@ -190,6 +190,23 @@ mod tests {
     }
 
     #[test]
+    fn every_command_that_a_problem_suggests_parses() {
+        let sentences = include_str!("../core/reason/english.txt").lines();
+        let steps =
+            sentences.filter(|it| it.starts_with("next_")).map(|it| it.trim_end_matches('"'));
+        let lines = steps.flat_map(|step| step.split("regent ").skip(1));
+        let lines = Vec::from_iter(lines.filter_map(|rest| rest.split('`').next()));
+        assert!(lines.len() > 30, "{lines:?}");
+        for line in lines {
+            let line = line.replace("{options}", " --override-freeze").replace("{id}", "7");
+            let line = format!("regent {}", line.replace("ROLE", "agent").replace(['{', '}'], ""));
+            if let Err(error) = Cli::try_parse_from(line.split(' ')) {
+                panic!("{line}: {error}");
+            }
+        }
+    }
+
+    #[test]
     fn every_example_in_the_help_is_a_command_line_that_parses() {
         let mut found = Vec::new();
         examples(&Cli::command(), &mut found);

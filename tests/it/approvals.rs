@@ -226,3 +226,44 @@ async fn a_hook_that_fails_and_one_that_hangs_hold_no_approved_failover_up() {
     cluster.json(&["approve", "orders", &id, "--unproven-fence", "--reason", "seen burning"]);
     until("a primary in us", async || instances[2].1.leads()).await;
 }
+
+/// The command line at the end of the first step that a screen suggests, without `regent`.
+fn suggested(cluster: &Cluster, words: &[&str]) -> Option<String> {
+    let screen = String::from_utf8(cluster.verb(words).stdout).unwrap();
+    let step = screen.lines().find(|line| line.trim_start().starts_with("Next: "))?;
+    Some(step.rsplit_once(": regent ")?.1.to_owned())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_denial_the_suggested_commands_lead_to_a_new_primary() {
+    let cluster = Cluster::up("denial", 1).await;
+    let file = cluster.scratch.path().join("orders.toml").display().to_string();
+    std::fs::write(&file, DECLARATION.split_once("approvals = ").unwrap().0).unwrap();
+    cluster.json(&["services", "apply", "-f", &file]);
+    let (shared, mut tasks) = (Shared::new(), JoinSet::new());
+    let instances = start(&cluster, &shared, &mut tasks).await;
+    lose_eu(&shared, &instances);
+    let step = async |wanted: &str| {
+        let mut line = None;
+        until(wanted, async || {
+            line = suggested(&cluster, &["status"]).filter(|it| it.contains(wanted));
+            line.is_some()
+        })
+        .await;
+        line.unwrap()
+    };
+    let (ann, bob) = ((Role::Admin, "ann"), (Role::Approver, "bob"));
+
+    let deny = step("approve orders").await.replace("approve", "deny");
+    says(&cluster, bob, &deny, "regent failover orders --to c");
+    let again = step("failover orders").await;
+    for screen in [&["approvals", "show", "orders"][..], &["explain", "orders"]] {
+        assert_eq!(suggested(&cluster, screen).as_ref(), Some(&again), "{screen:?}");
+    }
+    says(&cluster, ann, &again, "has begun");
+    says(&cluster, bob, &step("approve orders").await, "is granted");
+    let switchover = "switchover orders --reason so";
+    says(&cluster, ann, switchover, "`regent status SERVICE` shows");
+    says(&cluster, bob, &step("--unproven-fence").await, "does not wait for proof");
+    until("a primary in us", async || instances[2].1.leads()).await;
+}

@@ -1,5 +1,6 @@
 //! Health summaries as screens and as JSON. The leader has judged; this module only words and sorts.
 
+use regent_core::spec::Engine;
 use regent_rpc::convert::words::{ExposureKind, InstanceState, Run, Severity, Writes};
 use regent_rpc::pb::v1::ServiceHealth;
 use regent_rpc::pb::v1::service_health::{Exposure, Instance, Lag, NextFailover, Problem};
@@ -21,7 +22,18 @@ pub fn rank(severity: &str) -> usize {
     SEVERITIES.iter().position(|(word, _)| *word == severity).unwrap_or(1)
 }
 
-/// One row for each service, the troubled ones first, and then their problems.
+/// A leader of an older release names no engine.
+fn engine(it: &ServiceHealth) -> Engine {
+    let mut others = [Engine::Driver, Engine::Exec].into_iter();
+    others.find(|engine| engine.word() == it.engine).unwrap_or(Engine::Postgres)
+}
+
+/// Whether writes are down or unknown. The first problem is then the cause.
+fn is_outage(it: &ServiceHealth) -> bool {
+    !matches!(it.writes(), Some(Writes::Ok | Writes::Follows))
+}
+
+/// The outages with their causes, then one row for each service, and then the problems of the others.
 pub fn overview(all: &[ServiceHealth]) -> String {
     let mut all: Vec<_> = all.iter().collect();
     all.sort_by_key(|it| rank(&it.severity));
@@ -42,8 +54,10 @@ pub fn overview(all: &[ServiceHealth]) -> String {
         ]);
     }
     all.retain(|it| !it.problems.is_empty());
-    let mut parts = vec![table.to_string()];
-    parts.extend(all.iter().take(MAX_DESCRIBED).map(|it| describe(it)));
+    all.sort_by_key(|it| !is_outage(it));
+    let mut parts = Vec::from_iter(all.iter().take(MAX_DESCRIBED).map(|it| describe(it)));
+    let outage_count = all.iter().take(MAX_DESCRIBED).filter(|it| is_outage(it)).count();
+    parts.insert(outage_count, table.to_string());
     if let more @ 1.. = all.len().saturating_sub(MAX_DESCRIBED) {
         parts.push(format!("{more} more services have notes: regent status SERVICE\n"));
     }
@@ -52,8 +66,41 @@ pub fn overview(all: &[ServiceHealth]) -> String {
 
 /// One service with its instances.
 pub fn service(it: &ServiceHealth) -> String {
-    let mut table =
-        Table::new(["instance", "zone", "role", "state", "lag", "lag bytes", "to replay"]).fitted();
+    format!("{}\n{}", describe(it), details(it))
+}
+
+/// The same with every problem and every next step, also during an outage.
+pub fn service_in_full(it: &ServiceHealth) -> String {
+    format!("{}\n{}", describe_all(it), details(it))
+}
+
+/// The table of the instances, and what a failure would lose.
+fn details(it: &ServiceHealth) -> String {
+    let table = match engine(it) {
+        Engine::Postgres => {
+            instances(it, ["instance", "zone", "role", "state", "lag", "lag bytes", "to replay"])
+        }
+        Engine::Driver => instances(it, ["instance", "zone", "role", "state", "lag", "lag bytes"]),
+        Engine::Exec => instances(it, ["instance", "zone", "role", "state"]),
+    };
+    if it.writes() == Some(Writes::Follows) {
+        return table.to_string();
+    }
+    let mut parts = vec![table.to_string()];
+    if engine(it) != Engine::Exec {
+        let mut losses = Table::pairs();
+        losses.pair("Data loss if the primary is lost:", exposure(it, Lost::Primary));
+        losses.pair("Data loss if its region is lost:", exposure(it, Lost::Region));
+        parts.push(losses.to_string());
+    }
+    parts.extend(it.next_failover.as_ref().map(|it| format!("{}\n", next_failover(it))));
+    parts.join("\n")
+}
+
+/// The table has the first `N` of PostgreSQL's columns, because the later ones mean nothing for other
+/// engines.
+fn instances<const N: usize>(it: &ServiceHealth, headings: [&'static str; N]) -> Table {
+    let mut table = Table::new(headings).fitted();
     let behind = |name: &str| Vec::from_iter(it.instances.iter().filter(|one| one.relay == name));
     for one in behind("").into_iter().flat_map(|one| [vec![one], behind(&one.name)].concat()) {
         let is_primary = one.name == it.primary;
@@ -69,7 +116,7 @@ pub fn service(it: &ServiceHealth) -> String {
             (false, false) if !one.relay.is_empty() => &format!("└ standby of {}", one.relay),
             (false, false) => "standby",
         };
-        table.row([
+        let cells = [
             one.name.clone(),
             format!("{}/{}", place.region, place.zone),
             if is_primary { "primary" } else { role }.to_owned(),
@@ -77,20 +124,10 @@ pub fn service(it: &ServiceHealth) -> String {
             known(one.lag.and_then(lag)),
             known(one.lag.and_then(lag_bytes)),
             known(one.replay_bytes.map(bytes)),
-        ]);
+        ];
+        table.row(std::array::from_fn::<_, N, _>(|column| cells[column].clone()));
     }
-    if it.writes() == Some(Writes::Follows) {
-        return format!("{}\n{table}", describe(it));
-    }
-    let mut losses = Table::pairs();
-    losses.pair("Data loss if the primary is lost:", exposure(it.primary_loss.as_ref()));
-    losses.pair("Data loss if its region is lost:", exposure(it.region_loss.as_ref()));
-    let next = it
-        .next_failover
-        .as_ref()
-        .map(|it| format!("\n{}\n", next_failover(it)))
-        .unwrap_or_default();
-    format!("{}\n{table}\n{losses}{next}", describe(it))
+    table
 }
 
 /// The forecast for the loss of the primary's host, with the age of the standbys' trials.
@@ -99,7 +136,9 @@ pub fn next_failover(it: &NextFailover) -> String {
     match it.checked_ms {
         Some(ms) => format!("{what} Checked {} ago.", span(ms.next_multiple_of(1_000).max(1_000))),
         None if it.candidates.is_empty() => what.to_owned(),
-        None => format!("{what} Not each standby has tried that yet."),
+        None => {
+            format!("{what} Some standbys have not yet tested their login to the other instances.")
+        }
     }
 }
 
@@ -119,8 +158,33 @@ pub fn headline(it: &ServiceHealth) -> String {
     }
 }
 
-/// The headline, and each problem with its next step.
+/// The headline and the problems. During an outage the cause and its fix come first, only critical problems
+/// add a step of their own, and minor problems are only counted.
 pub fn describe(it: &ServiceHealth) -> String {
+    if !is_outage(it) {
+        return describe_all(it);
+    }
+    let (mut lines, mut steps) = (format!("{}\n", headline(it)), Vec::new());
+    for (at, problem) in it.problems.iter().filter(|problem| !problem.minor).enumerate() {
+        lines +=
+            &format!("{INDENT}{}: {}\n", if at == 0 { "Cause" } else { "Also" }, fact(problem));
+        let is_needed = steps.is_empty() || problem.severity == "critical";
+        if let Some(next) = problem.next.as_ref().filter(|next| is_needed && !steps.contains(next))
+        {
+            lines += &format!("{INDENT}Next: {}\n", next.text);
+            steps.push(next);
+        }
+    }
+    let minor = match it.problems.iter().filter(|problem| problem.minor).count() {
+        0 => return lines,
+        1 => "1 minor problem or note is".to_owned(),
+        count => format!("{count} minor problems or notes are"),
+    };
+    format!("{lines}{INDENT}{minor} not shown: regent explain {}\n", it.service)
+}
+
+/// The headline, and each problem with its next step.
+fn describe_all(it: &ServiceHealth) -> String {
     let (mut lines, mut steps) = (format!("{}\n", headline(it)), Vec::new());
     for problem in &it.problems {
         // The headline has the severity of an outage.
@@ -214,9 +278,11 @@ fn worst_region(it: &ServiceHealth) -> String {
     let worst = it.regions.iter().max_by_key(|region| {
         (region.lag.and_then(lag).is_none(), region.lag.map(|behind| behind.ms))
     });
-    worst.map_or_else(String::new, |region| match region.lag.and_then(lag) {
-        Some(behind) => format!("{}: {behind} behind", region.name),
-        None => format!("{}: lag unknown", region.name),
+    worst.filter(|_| engine(it) != Engine::Exec).map_or_else(String::new, |region| {
+        match region.lag.and_then(lag) {
+            Some(behind) => format!("{}: {behind} behind", region.name),
+            None => format!("{}: lag unknown", region.name),
+        }
     })
 }
 
@@ -224,6 +290,8 @@ fn backup(it: &ServiceHealth) -> String {
     match it.restorable.as_ref().map(|known| known.newest_backup_ms) {
         Some(Some(at)) => format!("{} ago", span(it.at_ms.saturating_sub(at))),
         Some(None) => "none".to_owned(),
+        // Regent takes backups only of PostgreSQL.
+        None if engine(it) != Engine::Postgres => String::new(),
         None => "unknown".to_owned(),
     }
 }
@@ -236,24 +304,50 @@ fn state(one: &Instance) -> String {
     }
 }
 
-fn exposure(it: Option<&Exposure>) -> String {
-    match it.map(|it| (it.kind(), it.lag)) {
-        Some((ExposureKind::Nothing, _)) => {
-            "none; a standby has each acknowledged commit".to_owned()
-        }
+/// The failure that a line about data loss supposes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Lost {
+    Primary,
+    Region,
+}
+
+fn exposure(it: &ServiceHealth, lost: Lost) -> String {
+    let loss: Option<&Exposure> = match lost {
+        Lost::Primary => it.primary_loss.as_ref(),
+        Lost::Region => it.region_loss.as_ref(),
+    };
+    let unit = if engine(it) == Engine::Postgres { "commit" } else { "write" };
+    match loss.map(|it| (it.kind(), it.lag)) {
+        Some((ExposureKind::Nothing, _)) => format!("none; a standby has each acknowledged {unit}"),
         Some((ExposureKind::About, Some(behind))) if behind.lower_bound && behind.ms == 0 => {
-            "unknown; the primary may have committed since its last report".to_owned()
+            format!("unknown; the primary may have accepted {unit}s since its last report")
+        }
+        Some((ExposureKind::About, Some(behind))) if behind.lower_bound => {
+            format!("more than {} of {unit}s (it may be much more)", span(behind.ms))
         }
         Some((ExposureKind::About, Some(behind))) => {
-            let how = if behind.lower_bound { "more than" } else { "about" };
-            let note =
-                if behind.lower_bound { "it may be much more" } else { "asynchronous replication" };
-            format!("{how} {} of commits ({note})", span(behind.ms))
+            format!("about {} of {unit}s ({})", span(behind.ms), why_exposed(it, lost))
         }
         Some((ExposureKind::NoStandby, _)) => {
             "all data that is in no backup; no standby would be left".to_owned()
         }
         _ => "unknown".to_owned(),
+    }
+}
+
+/// Why the loss is a standby's lag. Replication is asynchronous only if no synchronous standby would survive.
+fn why_exposed(it: &ServiceHealth, lost: Lost) -> &'static str {
+    let region = |one: &Instance| one.locality.as_ref().map(|place| place.region.clone());
+    let home = it.instances.iter().find(|one| one.name == it.primary).and_then(region);
+    let survives = |one: &Instance| lost == Lost::Primary || region(one) != home;
+    if it.problems.iter().any(|problem| problem.code == "commits_unprotected") {
+        "commits skip the standbys"
+    } else if it.instances.iter().any(|one| one.sync && survives(one)) {
+        "unless a synchronous standby returns"
+    } else if it.instances.iter().any(|one| one.sync) {
+        "other regions replicate asynchronously"
+    } else {
+        "asynchronous replication"
     }
 }
 
@@ -266,6 +360,7 @@ pub fn problem_as_json(it: &Problem) -> Value {
         "code": code,
         "severity": it.severity,
         "planned": it.planned,
+        "minor": it.minor,
         "instance": instance,
         "operation": it.operation,
         "since_ms": it.since_ms,
@@ -310,6 +405,7 @@ pub fn as_json(it: &ServiceHealth) -> Value {
     let regions = it.regions.iter().map(|it| json!({ "name": it.name, "lag": it.lag.map(lag) }));
     json!({
         "service": it.service,
+        "engine": Some(&it.engine).filter(|word| !word.is_empty()),
         "at_ms": it.at_ms,
         "writes": it.writes,
         "since_ms": it.since_ms,

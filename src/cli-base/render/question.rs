@@ -19,9 +19,20 @@ const SCREEN_LINES: usize = 23;
 /// The approval request of a role change. It says first whether the service takes writes.
 pub fn screen(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> String {
     let headline = seen.health.as_ref().map(|it| format!("{}\n\n", super::health::headline(it)));
-    let text = headline.unwrap_or_default() + &request(service, seen, asked);
+    let mut text = headline.unwrap_or_default() + &request(service, seen, asked);
+    if let Some(next) = step_after_denial(seen) {
+        text += &format!("Next: {next}\n");
+    }
     // The cause and the loss come first, and must not scroll out of a small terminal.
     if text.lines().count() > SCREEN_LINES { text.replace("\n\n", "\n") } else { text }
+}
+
+/// The leader's advice, because only the leader knows which command can follow a denial.
+fn step_after_denial(seen: &v1::ExplainResponse) -> Option<&str> {
+    let mut steps = seen.health.as_ref()?.problems.iter().filter_map(|it| it.next.as_ref());
+    let step =
+        steps.find(|it| matches!(&*it.code, "next_fail_over_again" | "next_start_old_primary"));
+    step.map(|it| it.text.as_str())
 }
 
 fn request(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> String {
@@ -306,13 +317,6 @@ fn answers(
         Some(said) => {
             let what = if said.granted { "granted" } else { "denied" };
             lines.push(format!("The request was {what} by {}: {}\n", said.by, said.reason));
-            let is_binding = asked.terms.as_ref().is_some_and(|it| it.goes_on_alone);
-            if is_fenced && !said.granted && !is_binding {
-                lines.push(format!(
-                    "regent failover {service} [--to INSTANCE] --reason ... --yes\n    \
-                     requests approval again.\n"
-                ));
-            }
         }
         None if asked.without_out => lines.push(offer("approve", "", &at_once)),
         None if expects_proof => {
@@ -333,7 +337,7 @@ fn answers(
         lines.push(offer(
             "deny",
             "",
-            &format!("waits for {waits}, and discards no commit. Risk: a longer outage."),
+            &format!("waits for {waits}, and discards no data. Risk: a longer outage."),
         ));
         let terms = asked.terms.clone().unwrap_or_default();
         lines.push(match terms.expires_at_ms {

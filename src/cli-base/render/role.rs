@@ -233,8 +233,13 @@ pub fn note(role: &v1::Role) -> String {
     if let Some(fence) = &role.fence {
         notes.push(format!("{} {} is open", fence.kind, fence.operation));
     }
-    if role.phase() == Phase::Approval || role.phase() == Phase::Prepare && !role.holder_live {
-        notes.push(format!("operation {} waits: see `regent approvals list`", role.operation));
+    // `approvals show` also has a denied request, which `approvals list` omits.
+    if role.phase() == Phase::Approval {
+        let (id, service) = (role.operation, &role.service);
+        notes.push(format!("operation {id} waits: see `regent approvals show {service}`"));
+    }
+    if role.phase() == Phase::Prepare && !role.holder_live {
+        notes.push(format!("operation {} waits, and has fenced nothing yet", role.operation));
     }
     if role.phase() == Phase::Missed {
         notes.push(format!("operation {} missed its goal", role.operation));

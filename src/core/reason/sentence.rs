@@ -14,14 +14,14 @@ use crate::state::legacy::sentences::FROZEN;
 /// Templates by their codes.
 pub(crate) type Catalog = BTreeMap<&'static str, &'static str>;
 
-pub(super) const ENGLISH: &str = include_str!("english.txt");
+pub(crate) const ENGLISH: &str = include_str!("english.txt");
 
 static RECORDED: LazyLock<Catalog> = LazyLock::new(|| FROZEN.into_iter().flat_map(lines).collect());
 static TODAY: LazyLock<Catalog> =
     LazyLock::new(|| FROZEN.into_iter().chain([ENGLISH]).flat_map(lines).collect());
 
 /// The lines `code = "template"` of a list of sentences.
-pub(super) fn lines(text: &'static str) -> impl Iterator<Item = (&'static str, &'static str)> {
+pub(crate) fn lines(text: &'static str) -> impl Iterator<Item = (&'static str, &'static str)> {
     text.lines().filter(|line| !line.starts_with('#')).filter_map(|line| {
         let (code, quoted) = line.split_once(" = \"")?;
         Some((code, quoted.strip_suffix('"')?))

@@ -132,6 +132,8 @@ pub struct Gauges {
     pub trial_age_ms: Option<u64>,
     /// The first eight bytes of the SHA-256 of the agent's bundle of authorities.
     pub bundle: Option<u64>,
+    /// When the agent's own certificate expires. The coordinators refuse the agent from then on.
+    pub certificate_end: Option<WallMs>,
     /// The size of the data directory, without the WAL.
     pub data_bytes: Option<u64>,
     /// This primary has logical slots of which the standbys keep copies.

@@ -92,6 +92,7 @@ mod tests {
         let lag = |ms| Exposure::About(Lag { ms, ..Lag::default() });
         ServiceSummary {
             service: "orders".parse().expect("a name"),
+            engine: regent_core::spec::Engine::Postgres,
             writes: Writes::Ok,
             since: WallMs(1_000),
             is_since_exact: true,

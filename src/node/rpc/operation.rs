@@ -186,7 +186,7 @@ impl OperationService for OperationHandler {
         let request = request.into_inner();
         let (command, operation) = self.failover_command(&request, caller.until).await?;
         if let Some(why) = self.failover_refusal(&command).await {
-            let hint = "bring a standby back first. You can restart PostgreSQL without one, by \
+            let hint = "bring a standby back first. You can restart the server without one, by \
                         `regent restart SERVICE INSTANCE --in-place --force`, but in quorum mode it then \
                         refuses all clients until a synchronous standby is back";
             return Err(status::refused("not_free", why, hint));

@@ -9,7 +9,7 @@ use regent_core::id::{Epoch, InstanceName, Revision, ServiceName};
 use regent_core::role::FenceKind;
 use regent_core::state::role::plan;
 use regent_core::state::role::row::ServiceRole;
-use regent_core::state::version::{ANNEX_LEVEL, PREPARE_LEVEL};
+use regent_core::state::version::{ANNEX_LEVEL, EVIDENCE_LEVEL, PREPARE_LEVEL};
 use regent_rpc::convert::common::{epoch_in, instance_name, service_name};
 use regent_rpc::convert::status;
 use regent_rpc::pb::raft::CheckFailoverRequest;
@@ -196,10 +196,13 @@ impl OperationHandler {
                 let (request, candidate) = (asked.id, &asked.candidate);
                 let mut why =
                     format!("failover {id} is open; its request {request} is for {candidate}");
-                if asked.is_denied() || to.is_some_and(|to| to != candidate) {
+                let would_replace = asked.is_denied() || to.is_some_and(|to| to != candidate);
+                if would_replace && state.level() < EVIDENCE_LEVEL {
                     why += ", and cannot be replaced until all coordinators are upgraded";
+                } else if would_replace {
+                    why += ", and its denial is final";
                 }
-                (why, format!("see `regent approvals show {service}`"))
+                (why, format!("`regent status {service}` shows the next step"))
             }
             (false, None, Some(to)) => (
                 format!("failover {id} is open, and has no approval request yet"),

@@ -225,6 +225,7 @@ fn observation() -> impl Strategy<Value = Observation> {
             commit_us: Some(texts.3[2]),
             least_free_bytes: Some(texts.3[3]),
             bundle: Some(texts.3[0]),
+            certificate_end: Some(regent_core::time::WallMs(texts.3[1])),
             trial_age_ms: Some(texts.3[1]),
             data_bytes: Some(texts.3[2]),
             has_failover_slots: texts.3[2] % 2 == 1,

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use prost::Message;
 use regent_core::id::NodeId;
 use regent_core::reason::Reason;
-use regent_core::reply::{Rejection, RejectionKind};
+use regent_core::reply::{Rejection, RejectionKind, RoleRule};
 use regent_core::state::bindings::NOT_BOUND;
 use tonic::{Code, Status};
 
@@ -122,6 +122,9 @@ impl Refused {
     }
 }
 
+const SEE_STATUS: &str =
+    "`regent status SERVICE` shows what the role change waits for, and the next step";
+
 /// The status of a command that the core rejected.
 pub fn rejected(rejection: &Rejection) -> Status {
     let code = match rejection.kind() {
@@ -149,6 +152,15 @@ pub fn rejected(rejection: &Rejection) -> Status {
                 "look at `regent services show {service}` and run `regent services unquarantine`"
             ),
         ),
+        // `status` suggests only a command that the open role change accepts.
+        Rejection::RoleRule { rule: RoleRule::FenceOpen, .. } => {
+            (String::new(), SEE_STATUS.to_owned())
+        }
+        Rejection::RoleRule { rule: RoleRule::TooLate, why }
+            if matches!(why.code(), Some("primary_has_ended" | "primary_has_lapsed")) =>
+        {
+            (String::new(), SEE_STATUS.to_owned())
+        }
         _ => (String::new(), String::new()),
     };
     Refused { field, hint, reason: Some(rejection.reason()), ..Refused::of(rejection.rule()) }

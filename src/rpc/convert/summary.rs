@@ -42,6 +42,7 @@ pub fn summary_out(summary: &ServiceSummary, now: WallMs) -> v1::ServiceHealth {
         operation: it.operation.map(|id| id.0),
         since_ms: it.since.map(|at| at.0),
         planned: it.is_planned,
+        minor: it.is_minor,
         runbook: it.code.runbook().to_owned(),
     };
     let region = |(name, lag): (&String, &Option<Lag>)| wire::Region {
@@ -50,6 +51,7 @@ pub fn summary_out(summary: &ServiceSummary, now: WallMs) -> v1::ServiceHealth {
     };
     v1::ServiceHealth {
         service: summary.service.to_string(),
+        engine: summary.engine.word().to_owned(),
         at_ms: now.0,
         writes: summary.writes.as_str().to_owned(),
         since_ms: summary.since.0,

@@ -2608,6 +2608,9 @@ pub struct Observation {
     pub agent_version: ::prost::alloc::string::String,
     #[prost(string, tag = "43")]
     pub fencer_version: ::prost::alloc::string::String,
+    /// When the agent's own certificate expires, in Unix milliseconds. Absent: a release before 0.4.0.
+    #[prost(uint64, optional, tag = "45")]
+    pub certificate_end_ms: ::core::option::Option<u64>,
 }
 /// Nested message and enum types in `Observation`.
 pub mod observation {
@@ -6878,6 +6881,9 @@ pub struct ServiceHealth {
     /// Only in the answer for one service, and while it takes writes.
     #[prost(message, optional, tag = "14")]
     pub next_failover: ::core::option::Option<service_health::NextFailover>,
+    /// "postgres", "driver" or "exec". Empty: the leader is of a release before 0.4.0.
+    #[prost(string, tag = "15")]
+    pub engine: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `ServiceHealth`.
 pub mod service_health {
@@ -6981,6 +6987,9 @@ pub mod service_health {
         /// The page of the manual that says what to do.
         #[prost(string, tag = "9")]
         pub runbook: ::prost::alloc::string::String,
+        /// True: writes are down or unknown, and this problem neither explains that nor is critical.
+        #[prost(bool, tag = "10")]
+        pub minor: bool,
     }
     /// What follows if the primary's host dies now.
     #[derive(Clone, PartialEq, ::prost::Message)]

@@ -287,6 +287,12 @@ impl Tls {
         }
     }
 
+    /// When the certificate of this process expires.
+    pub fn valid_until(&self) -> regent_core::time::WallMs {
+        let seconds = u64::try_from(self.material.load().own.not_after).unwrap_or(0);
+        regent_core::time::WallMs(seconds.saturating_mul(1_000))
+    }
+
     /// The trust domain peers must be of.
     pub fn trust(&self) -> String {
         self.material.load().trust.to_string()

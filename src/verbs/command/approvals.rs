@@ -245,7 +245,7 @@ async fn answer(context: &Context, args: VoteArgs, granted: bool, unproven_fence
     }
     let request = v1::AnswerApprovalRequest {
         request: cluster.request(),
-        service: args.service,
+        service: args.service.clone(),
         approval: args.approval,
         granted,
         unproven_fence,
@@ -256,7 +256,32 @@ async fn answer(context: &Context, args: VoteArgs, granted: bool, unproven_fence
         .call(&format!("answer approval {approval}"), method::ANSWER_APPROVAL, &request)
         .await?;
     answered_so(context, approval, granted, &answered);
+    if let Some(asked) = answered.approval.as_ref().filter(|it| promotes(it)) {
+        // The vote has counted, so a failure to fetch the advice is no error.
+        let seen = explanation::ask(&cluster, &args.service).await.ok();
+        if let Some(note) = after_vote(asked, seen.and_then(|it| it.health).as_ref()) {
+            context.out.note(&note);
+        }
+    }
     Ok(())
+}
+
+/// What follows the vote that has decided a failover. `health` is from after that vote.
+fn after_vote(asked: &v1::Approval, health: Option<&v1::ServiceHealth>) -> Option<String> {
+    let step = |code: &str| {
+        let mut steps = health?.problems.iter().filter_map(|it| it.next.as_ref());
+        steps.find(|it| it.code == code).map(|it| format!("Next: {}", it.text))
+    };
+    if !asked.answer.as_ref()?.granted {
+        return step("next_fail_over_again");
+    }
+    if asked.without_out && question::plain_answers(asked).is_none() {
+        let limit = question::goes_on(&asked.terms.clone().unwrap_or_default());
+        return Some(format!(
+            "Regent does not wait for proof that the old primary has stopped; {limit}"
+        ));
+    }
+    step("next_waive_proof")
 }
 
 /// Prints the risk before an approval that waives the fence although the approver did not pass the flag. If
@@ -307,17 +332,6 @@ fn answered_so(context: &Context, id: u64, said_yes: bool, answered: &v1::Answer
             question::needs_of(asked.unwrap_or(&Default::default()), &terms)
         ),
     });
-    if let Some(asked) = asked
-        .filter(|it| decided == Some(true) && promotes(it) && question::plain_answers(it).is_none())
-    {
-        let then = match asked.without_out {
-            true => "Regent does not wait for proof that the old primary has stopped",
-            false => {
-                "the promotion needs proof that the old primary has stopped, or --unproven-fence"
-            }
-        };
-        context.out.note(&format!("{then}; {}", question::goes_on(&terms)));
-    }
 }
 
 /// Whether a yes makes another primary after a fence. An older node sends no code, and asks nothing else.
@@ -430,6 +444,19 @@ mod tests {
         assert!(!words(&row).contains("two primaries"));
         row.approval.as_mut().expect("a request").without_out = true;
         assert!(words(&row).contains("without proof that pg1 has stopped"), "{}", words(&row));
+    }
+
+    #[test]
+    fn an_approval_mentions_the_proof_only_while_that_is_missing() {
+        let mut asked = failover("orders").approval.expect("a request");
+        asked.answer.get_or_insert_default().granted = true;
+        let mut health = v1::ServiceHealth::default();
+        assert_eq!(after_vote(&asked, Some(&health)), None);
+        let next =
+            reason_out(&reason!(next_waive_proof, service = "orders", id = 7_u64, old = "a"));
+        health.problems.push(v1::service_health::Problem { next, ..Default::default() });
+        let note = after_vote(&asked, Some(&health)).expect("a note");
+        assert!(note.contains("regent approve orders 7 --unproven-fence"), "{note}");
     }
 
     #[test]

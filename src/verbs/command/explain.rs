@@ -65,7 +65,7 @@ fn summary(mut it: v1::ServiceHealth) -> String {
     for problem in &mut it.problems {
         problem.next.take_if(|next| matches!(&*next.code, "next_explain" | "next_wait_or_explain"));
     }
-    health::service(&it)
+    health::service_in_full(&it)
 }
 
 fn as_text(service: &str, answer: &v1::ExplainResponse) -> String {
@@ -114,7 +114,7 @@ mod tests {
         let service = "orders";
         let problems = [
             reason!(next_explain, service),
-            reason!(next_wait_or_explain, service),
+            reason!(next_wait_or_explain, service, kind = "failover"),
             reason!(next_resume, service),
         ]
         .map(|next| v1::service_health::Problem { next: reason_out(&next), ..Default::default() });

@@ -158,7 +158,7 @@ async fn remove(context: &Context, service: &str, instance: &str) -> Outcome {
     let what = format!("remove {instance}");
     let remove = || {
         let change = |spec: &mut ServiceSpec| spec.instances.retain(|one| one.name != name);
-        let done = format!("{instance} is removed: stop its agent, then its PostgreSQL");
+        let done = format!("{instance} is removed: stop its agent, then its server");
         edit(context, service, &what, change, done)
     };
     let is_counted = |done: &Outcome| done.as_ref().is_err_and(is_in_sync_set);

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::symptoms::{Survey, of_request};
 use crate::alert::{AlertKind, MAX_LINES, MAX_NAMED, Message, Symptom};
+use crate::spec::Engine;
 use crate::decide::summary::{InstanceState, ServiceSummary, Writes};
 use crate::id::{InstanceName, Locality};
 use crate::state::alerts::Alert;
@@ -35,10 +36,14 @@ pub(super) fn failover(
         Writes::Down => "takes no writes",
         Writes::Unknown => "may take no writes",
     };
+    let (unit, units) = match summary.engine {
+        Engine::Postgres => ("commit", "Commits"),
+        Engine::Driver | Engine::Exec => ("write", "Writes"),
+    };
     let loss = match row.loss.ms {
-        Some(0) => "No acknowledged commit is lost".to_owned(),
-        Some(ms) => format!("Up to {} of commits may be lost", span(ms)),
-        None => "Commits may be lost, with no known bound".to_owned(),
+        Some(0) => format!("No acknowledged {unit} is lost"),
+        Some(ms) => format!("Up to {} of {unit}s may be lost", span(ms)),
+        None => format!("{units} may be lost, with no known bound"),
     };
     let risk = match is_unproven {
         true => format!(". Nothing proves that {from} has stopped: check its host"),

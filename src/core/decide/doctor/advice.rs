@@ -70,7 +70,7 @@ impl Finding {
                 "declare region, zone and host in the locality of each instance",
             ),
             Self::BaselineUnchecked(names) => say(
-                format!("too few samples of commit latency or lag from {}", list(names, ", ")),
+                format!("too few samples of write latency or lag from {}", list(names, ", ")),
                 "wait 20 s after a change of leader or primary; upgrade agents of an older release",
             ),
             Self::Instance(name, flaw) => instance(name, flaw, service),
@@ -209,7 +209,7 @@ fn shortfall(it: Shortfall, service: &str) -> Advice {
         Shortfall::Rpo { loss_ms, target_ms } => {
             let (loss, target) = (loss_ms.map_or("any amount".to_owned(), span), span(target_ms));
             say(
-                format!("a failover may lose {loss} of commits; the tier's RPO is {target}"),
+                format!("a failover may lose {loss} of writes; the tier's RPO is {target}"),
                 TIGHTEN,
             )
         }
@@ -232,11 +232,11 @@ fn instance(name: &InstanceName, flaw: &Flaw, service: &str) -> Advice {
             format!(
                 "{name} does not report, so its fencer, disk, lag and certificates are unknown"
             ),
-            "start its agent, or repair its network to the nodes",
+            "start its agent, or fix its certificate or its network to the coordinators",
         ),
         Flaw::DiskUnchecked => say(
             format!("{name} reports no figure for its free disk"),
-            format!("see in `regent explain {service}` whether PostgreSQL runs there"),
+            format!("see in `regent explain {service}` whether the server runs there"),
         ),
         Flaw::CloneLacksRoom(Room::Short(bytes)) => say(
             format!("a clone would not fit the disk of {name}, even in the place of its data"),
@@ -258,7 +258,7 @@ fn instance(name: &InstanceName, flaw: &Flaw, service: &str) -> Advice {
             let [now, usual] =
                 [now_us, usual_us].map(|us| format!("{}.{}", us / 1_000, us / 100 % 10));
             say(
-                format!("test commits on {name} take {now} ms, and usually {usual} ms"),
+                format!("test writes on {name} take {now} ms, and usually {usual} ms"),
                 "check disk and load of the primary and its synchronous standbys, and their network",
             )
         }

@@ -132,8 +132,7 @@ impl<'l> Look<'l> {
         let what = format!("{}: {}", finding.verdict, finding.why);
         let asked = row.approval.as_ref();
         if let Some(denied) = asked.and_then(|asked| asked.answer.as_ref()) {
-            let again =
-                format!("`regent failover {} --to-region` requests approval again", self.name);
+            let again = format!("`regent status {}` shows how to request it again", self.name);
             return Action::Wait(format!("{what}; {} has denied the failover; {again}", denied.by));
         }
         let (Some(next), Some(case)) = (self.subject_abroad(id, row), self.case(None)) else {

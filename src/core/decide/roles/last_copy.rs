@@ -30,7 +30,7 @@ impl<'l> Look<'l> {
         {
             return action;
         }
-        let way = reason!(next_last_copy, service = self.name);
+        let way = reason!(next_last_copy, service = self.name, options = "");
         let holder = rows().find(|(name, _)| Some(*name) == self.role.holder.as_ref());
         Action::Wait(match holder.and_then(|(name, row)| Some((name, row.quarantined.as_ref()?))) {
             Some((instance, why)) => {

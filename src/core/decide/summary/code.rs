@@ -142,6 +142,41 @@ impl Code {
         }
     }
 
+    /// Whether it can cause an outage, or keep a failover from ending one.
+    pub(super) const fn can_prolong_outage(self) -> bool {
+        use ConditionKind as Kind;
+        match self {
+            Self::Condition(kind) => !matches!(
+                kind,
+                Kind::ArchiveGap
+                    | Kind::CatalogDiffers
+                    | Kind::DiscardedData
+                    | Kind::ReadsArchive
+                    | Kind::ReplayDelayed
+                    | Kind::RestartPending
+                    | Kind::SettingIgnored
+                    | Kind::SettingOverridden
+                    | Kind::SettingsDiffer
+            ),
+            code => matches!(
+                code,
+                Self::AgentRefused
+                    | Self::AgentSilent
+                    | Self::ApprovalWaits
+                    | Self::FencerWeak
+                    | Self::InstanceQuarantined
+                    | Self::Paused
+                    | Self::ProposalRefused
+                    | Self::ReplayStuck
+                    | Self::RoleChangeWaits
+                    | Self::StandbyIdle
+                    | Self::StandbyLagging
+                    | Self::StandbySilent
+                    | Self::WorkWaits
+            ),
+        }
+    }
+
     /// Whether planned work on the service's hosts explains it. No maintenance excuses a second primary, lost
     /// commits, or a fault of the backups.
     pub const fn yields_to_maintenance(self) -> bool {

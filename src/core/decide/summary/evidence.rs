@@ -1,5 +1,8 @@
 //! The rows and the recent reports of one service. An old report is no evidence.
 
+use super::code::Code;
+use super::value::Problem;
+use crate::calendar::utc;
 use crate::decide::facts::Fact;
 use crate::decide::roles::View;
 use crate::id::InstanceName;
@@ -7,13 +10,15 @@ use crate::reason;
 use crate::reason::Reason;
 use crate::role::observe::{Observation, Run, WithoutAgent};
 use crate::role::outside::SourceReport;
-use crate::spec::{InstanceSpec, ServiceSpec};
+use crate::spec::{Engine, InstanceSpec, ServiceSpec};
 use crate::state::role::row::{Operation, ServiceRole};
 use crate::state::service::Service;
 use crate::time::WallMs;
 
 /// A report counts for this long. That is longer than for a verdict, so that a busy host raises no alarm.
 pub const RECENT_MS: u64 = 2_000;
+/// An agent that fell silent longer than this before its certificate expired has had another failure.
+const SILENT_BEFORE_EXPIRY_MS: u64 = 30_000;
 
 pub(super) struct Evidence<'a> {
     pub view: &'a View<'a>,
@@ -48,6 +53,29 @@ impl<'a> Evidence<'a> {
         let row = self.role?.instances.get(instance).filter(|_| self.report(instance).is_none())?;
         let why = row.quarantined.as_ref()?;
         Some(reason!(health_instance_quarantined, instance, why))
+    }
+
+    /// The problem of an agent that stopped reporting when its certificate expired.
+    pub fn expired_certificate(&self, instance: &InstanceName) -> Option<Problem> {
+        let service = &self.spec.name;
+        let last =
+            self.view.facts.of(service, instance).filter(|_| self.fact(instance).is_none())?;
+        let end = last.observation.gauges.certificate_end.filter(|at| *at <= self.view.wall)?;
+        let heard_at = self.ago(last.age(self.view.now).as_ms());
+        (end.0.saturating_sub(heard_at.0) <= SILENT_BEFORE_EXPIRY_MS).then(|| {
+            let what = reason!(health_certificate_expired, instance, at = utc(end));
+            let next = reason!(next_renew_agent, service, instance);
+            Problem::new(Code::AgentRefused, what, next).of(instance)
+        })
+    }
+
+    pub fn engine(&self) -> Engine {
+        self.role.map_or(self.spec.engine, |role| role.engine(self.spec, self.view.state.level()))
+    }
+
+    /// Only then may a sentence speak of commits or WAL.
+    pub fn is_postgres(&self) -> bool {
+        self.engine() == Engine::Postgres
     }
 
     /// The reports about the outside primary that the service follows.

@@ -23,15 +23,17 @@ pub(in crate::decide) fn about(ms: u64) -> Reason {
     }
 }
 
-fn lost(loss: Loss) -> Reason {
-    match loss.ms {
-        Some(0) => reason!(lost_nothing),
-        Some(ms) => reason!(lost_at_most, ms),
-        None => reason!(lost_unknown),
-    }
-}
-
 impl Evidence<'_> {
+    fn lost(&self, loss: Loss) -> Reason {
+        match (loss.ms, self.is_postgres()) {
+            (Some(0), true) => reason!(lost_nothing),
+            (Some(0), false) => reason!(lost_no_write),
+            (Some(ms), true) => reason!(lost_at_most, ms),
+            (Some(ms), false) => reason!(lost_writes_at_most, ms),
+            (None, _) => reason!(lost_unknown),
+        }
+    }
+
     /// Whether nothing proves that this former primary has stopped.
     pub fn may_still_lead(&self, instance: &InstanceName) -> bool {
         let open = self.view.state.aftermath(&self.spec.name);
@@ -59,8 +61,11 @@ impl Evidence<'_> {
                 let measured = self.view.state.measured_losses(service).iter();
                 let measured =
                     measured.filter(|it| it.operation == Some(*id)).map(|it| it.sentence());
-                let facts = Vec::from_iter([lost(*loss)].into_iter().chain(measured));
-                let what = reason!(health_commits_lost, id, from, facts);
+                let facts = Vec::from_iter([self.lost(*loss)].into_iter().chain(measured));
+                let what = match self.is_postgres() {
+                    true => reason!(health_commits_lost, id, from, facts),
+                    false => reason!(health_writes_lost, id, from, facts),
+                };
                 add(Code::CommitsLost, what, reason!(next_acknowledge_loss, service, id));
             }
         }
@@ -78,7 +83,8 @@ impl Evidence<'_> {
         if is_told || from == to || self.view.wall.0.saturating_sub(at.0) > TOLD_FOR_MS {
             return None;
         }
-        let what = reason!(health_failed_over, id, from, to, at = utc(*at), lost = lost(row.loss));
+        let what =
+            reason!(health_failed_over, id, from, to, at = utc(*at), lost = self.lost(row.loss));
         let problem = Problem::new(Code::FailedOver, what, Reason::NONE);
         Some(Problem { since: Some(*at), operation: Some(id), ..problem })
     }

@@ -91,7 +91,7 @@ impl Evidence<'_> {
                     free = free >> 20,
                     least = LEAST_FREE_BYTES >> 20
                 );
-                found.push(Problem::new(Code::DiskLow, what, reason!(next_make_room)).of(instance));
+                found.push(Problem::new(Code::DiskLow, what, self.make_room()).of(instance));
             }
         }
         let last = [false, true].map(|is_restore| drills.get(&(service, is_restore)));

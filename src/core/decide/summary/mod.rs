@@ -10,6 +10,7 @@ mod lag;
 mod margins;
 mod moves;
 mod problems;
+mod remedy;
 mod replicas;
 mod value;
 mod writes;
@@ -165,6 +166,7 @@ impl Summaries {
         let instances = evidence.instances(&memory.wal);
         let mut summary = ServiceSummary {
             service: name.clone(),
+            engine: evidence.engine(),
             writes,
             since: period.since,
             is_since_exact: period.is_exact,
@@ -185,6 +187,9 @@ impl Summaries {
         evidence.add_problems(&mut summary, open);
         summary.problems.extend(evidence.stuck_replay(&memory.replay));
         summary.problems.sort_by_key(|it| it.severity == Severity::Ok);
+        if !writes.is_as_declared() {
+            summary.problems.iter_mut().skip(1).for_each(|it| it.is_minor = !it.bears_on_outage());
+        }
         evidence.allow_for_maintenance(&mut summary.problems);
         for it in summary.problems.iter_mut().filter(|it| it.since.is_none()) {
             let noted = memory.problems.get(&(it.code, it.instance.clone()));

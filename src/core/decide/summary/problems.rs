@@ -17,6 +17,7 @@ use crate::spec::Mode;
 use crate::state::State;
 use crate::state::approvals::{ApprovalRequest, Subject};
 use crate::state::audit::AuditRecord;
+use crate::state::drills::Outcome;
 use crate::state::role::judge::Case;
 use crate::state::version::RECOVERY_LEVEL;
 use crate::state::windows::WindowKind;
@@ -154,7 +155,7 @@ impl Evidence<'_> {
     /// The detail of most conditions has the way out.
     fn advice(&self, kind: ConditionKind) -> Reason {
         match kind {
-            ConditionKind::DiskFull => reason!(next_make_room),
+            ConditionKind::DiskFull => self.make_room(),
             ConditionKind::ArchiveFails => reason!(next_repair_archive),
             ConditionKind::ArchiveUnreadable => reason!(next_repair_repository),
             ConditionKind::ArchiveForeign => reason!(next_stop_foreign_writer),
@@ -163,6 +164,10 @@ impl Evidence<'_> {
             ConditionKind::CertificateExpires => reason!(next_renew_certificate),
             _ => Reason::NONE,
         }
+    }
+
+    pub fn make_room(&self) -> Reason {
+        if self.is_postgres() { reason!(next_make_room) } else { reason!(next_free_disk) }
     }
 
     fn backups(&self, summary: &ServiceSummary) -> Vec<Problem> {
@@ -202,7 +207,11 @@ impl Evidence<'_> {
         };
         let silent =
             self.spec.instances.iter().map(|it| &it.name).filter(|it| self.report(it).is_none());
-        silent.filter(|_| !open.refusals.is_empty()).filter_map(refused).collect()
+        // The cause of the outage already reports an expired certificate of the primary's agent.
+        let is_standby = |name: &&InstanceName| self.holder().is_none_or(|it| it.name != **name);
+        let expired = |name| self.expired_certificate(Some(name).filter(is_standby)?);
+        let audited = |name| Some(name).filter(|_| !open.refusals.is_empty()).and_then(refused);
+        silent.filter_map(|name| expired(name).or_else(|| audited(name))).collect()
     }
 
     fn operations(&self, writes: Writes, open: &OpenWork<'_>) -> Vec<Problem> {
@@ -220,7 +229,10 @@ impl Evidence<'_> {
                 }
                 _ => reason!(health_asks, kind, have, need),
             };
-            let next = reason!(next_approvals_show, service = request.service);
+            let next =
+                self.approval_step().filter(|_| matches!(request.subject, Subject::RoleChange(_)));
+            let next =
+                next.unwrap_or_else(|| reason!(next_approvals_show, service = request.service));
             let mut problem = Problem::new(Code::ApprovalWaits, what, next);
             let promotes = matches!(
                 request.subject,
@@ -235,7 +247,9 @@ impl Evidence<'_> {
         if let Some(row) = self.role_change().filter(|_| !asks) {
             let answer = row.approval.as_ref().and_then(|it| it.answer.as_ref());
             let waits = |what| {
-                Problem::new(Code::RoleChangeWaits, what, reason!(next_approvals_show, service))
+                let next = self.approval_step();
+                let next = next.unwrap_or_else(|| reason!(next_approvals_show, service));
+                Problem::new(Code::RoleChangeWaits, what, next)
             };
             found.push(match (answer.filter(|_| row.to.is_none()), self.awaited_replay()) {
                 (Some(answer), _) if answer.granted => waits(reason!(health_awaits_proof)),
@@ -244,7 +258,7 @@ impl Evidence<'_> {
                 (None, None) => Problem::new(
                     Code::RoleChange,
                     reason!(health_role_change, kind = row.kind.name()),
-                    reason!(next_wait_or_explain, service),
+                    reason!(next_wait_or_explain, service, kind = row.kind.name()),
                 ),
             });
         }
@@ -253,14 +267,22 @@ impl Evidence<'_> {
             let what = reason!(health_work_waits, kind = work.kind.name(), id = work.id, why);
             found.push(Problem::new(Code::WorkWaits, what, reason!(next_end_wait, service)));
         }
-        if let Some(id) = open.drills.get(service) {
-            let what = match Vec::from_iter(self.kept_down()) {
-                none if none.is_empty() => reason!(health_drill, id),
-                instances => reason!(health_drill_keeps_down, id, instances),
-            };
-            found.push(Problem::new(Code::Drill, what, reason!(next_drill_show, id)));
-        }
+        found.extend(open.drills.get(service).map(|id| self.drill(*id)));
         found
+    }
+
+    fn drill(&self, id: Revision) -> Problem {
+        let outcome = self.view.state.drills().get(&id).and_then(|row| row.outcome.as_ref());
+        let what = match (Vec::from_iter(self.kept_down()), outcome) {
+            (instances, _) if !instances.is_empty() => {
+                reason!(health_drill_keeps_down, id, instances)
+            }
+            (_, Some((Outcome::Aborted | Outcome::Interrupted, why))) => {
+                reason!(health_drill_stopped, id, why)
+            }
+            _ => reason!(health_drill, id),
+        };
+        Problem::new(Code::Drill, what, reason!(next_drill_show, id))
     }
 
     fn protection(&self, summary: &ServiceSummary) -> Vec<Problem> {

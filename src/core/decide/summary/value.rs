@@ -6,6 +6,7 @@ use super::code::{Code, Severity};
 use crate::id::{InstanceName, Locality, Revision, ServiceName};
 use crate::reason::Reason;
 use crate::role::observe::{Restorable, Run};
+use crate::spec::Engine;
 use crate::time::WallMs;
 
 /// The health of one service at one moment.
@@ -13,6 +14,8 @@ use crate::time::WallMs;
 pub struct ServiceSummary {
     /// Its name.
     pub service: ServiceName,
+    /// What its instances run. Screens choose their columns and terms by it.
+    pub engine: Engine,
     /// Whether clients can commit.
     pub writes: Writes,
     /// Since when writes are [`Writes::Ok`], or since when they are not.
@@ -80,6 +83,8 @@ pub struct Problem {
     pub severity: Severity,
     /// A time of maintenance explains it, and has lowered its severity.
     pub is_planned: bool,
+    /// Writes are down or unknown, and this problem neither explains that nor is critical.
+    pub is_minor: bool,
     /// The one instance that it is about.
     pub instance: Option<InstanceName>,
     /// The failover or the approval request that it is about.
@@ -100,11 +105,20 @@ impl Problem {
             code,
             severity: code.severity(),
             is_planned: false,
+            is_minor: false,
             instance,
             operation,
             since,
             what,
             next,
+        }
+    }
+
+    /// Whether an operator should read it while writes are down.
+    pub(super) fn bears_on_outage(&self) -> bool {
+        match self.code {
+            Code::Drill => self.what.code() != Some("health_drill_stopped"),
+            code => self.severity > Severity::Warning || code.can_prolong_outage(),
         }
     }
 

@@ -1,11 +1,8 @@
 //! Whether a service takes writes. Only a test commit that has just returned says yes.
 
-use std::cmp::Reverse;
-
 use super::code::{Code, Severity};
 use super::evidence::Evidence;
 use super::value::{Problem, Writes};
-use crate::decide::health::Health;
 use crate::decide::held_routes;
 use crate::decide::roles::View;
 use crate::decide::roles::verdict::{self, Verdict};
@@ -45,6 +42,12 @@ fn unknown(what: Reason, next: Reason) -> Answer {
     (Writes::Unknown, Some(Problem::new(Code::WritesUnknown, what, next)))
 }
 
+/// Writes are unknown, and that is as urgent as an outage.
+fn maybe_down(what: Reason, next: Reason) -> Answer {
+    let problem = Problem::new(Code::WritesUnknown, what, next);
+    (Writes::Unknown, Some(Problem { severity: Severity::Critical, ..problem }))
+}
+
 impl Evidence<'_> {
     /// The answer, with its cause unless it is yes.
     pub fn writes(&self) -> Answer {
@@ -52,22 +55,30 @@ impl Evidence<'_> {
             return answer;
         }
         let (writes, cause) = self.by_reports();
-        let quarantine = self.holder().and_then(|it| self.silent_quarantine(&it.name));
-        let service = &self.spec.name;
-        let way_back = (cause.is_some()
-            && self.view.state.is_down_to_last_copy(service)
-            && !self.role.is_some_and(ServiceRole::admits))
-        .then(|| reason!(next_last_copy, service));
-        let cause = cause.map(|cause| match (quarantine, way_back) {
-            (Some(what), next) => Problem {
-                what,
-                next: next.unwrap_or_else(|| self.explain_unless_replaced()),
-                ..cause
-            },
-            (None, Some(next)) => Problem { next, ..cause },
-            (None, None) => cause,
+        let cause = cause.map(|cause| {
+            let cause = self.with_refusal(writes, cause);
+            // A new certificate ends the outage without a failover, unless the primary is fenced already.
+            let can_renew = cause.next.code() == Some("next_renew_agent")
+                && self.role.is_some_and(|role| role.fence.is_none());
+            let decision = self.last_copy_step().or_else(|| self.approval_step());
+            Problem { next: decision.filter(|_| !can_renew).unwrap_or(cause.next), ..cause }
         });
         (writes, cause)
+    }
+
+    /// A quarantine or an expired certificate explains why the primary's agent does not report.
+    fn with_refusal(&self, writes: Writes, cause: Problem) -> Problem {
+        let Some((role, primary)) = self.role.zip(self.holder().map(|it| &it.name)) else {
+            return cause;
+        };
+        if let Some(what) = self.silent_quarantine(primary) {
+            return Problem { what, next: self.failed_primary_step(primary), ..cause };
+        }
+        let Some(Problem { what, next, .. }) = self.expired_certificate(primary) else {
+            return cause;
+        };
+        let lost_route = self.without_route(role, &what).filter(|_| writes == Writes::Unknown);
+        Problem { what: lost_route.unwrap_or(what), next, ..cause }
     }
 
     /// A takeover that has begun follows a stop of the source, so clients wait for it.
@@ -92,38 +103,32 @@ impl Evidence<'_> {
             let what = reason!(health_cutover, kind = row.goal.name());
             return down(what, reason!(next_database_show, service));
         }
-        let Some(holder) = self.holder() else {
-            // After a restore of the nodes, a primary may run that the log does not know.
-            let is_no_primary =
-                |it: &InstanceSpec| self.report(&it.name).is_some_and(|it| it.run != Run::Primary);
-            let standbys = self.streaming_from_undeclared();
-            if !standbys.is_empty() {
-                let what = reason!(health_primary_undeclared, standbys);
-                return unknown(what, reason!(next_explain, service));
-            }
-            let answer = if self.spec.instances.iter().all(is_no_primary) { down } else { unknown };
-            return answer(reason!(health_no_primary), reason!(next_explain, service));
-        };
+        let Some(holder) = self.holder() else { return self.without_primary() };
         let primary = &holder.name;
         let found = verdict::of(self.spec, service, primary, self.view.facts, self.view.now);
         if found.verdict.is_silence() && self.has_heard_all {
-            return down(self.silence_of(holder), self.explain_unless_replaced());
+            return down(self.silence_of(holder), self.failed_primary_step(primary));
         }
         if role.fence.is_some() {
-            return down(reason!(health_fenced, primary), Reason::NONE);
+            // E5: without its agent, nothing stops a primary whose fencer a pause has disarmed.
+            return match self.report(primary).is_none() && self.is_disarmed() {
+                true => maybe_down(
+                    reason!(health_fenced_disarmed, primary),
+                    reason!(next_stop_disarmed, primary),
+                ),
+                false => down(reason!(health_fenced, primary), self.failed_primary_step(primary)),
+            };
         }
         match self.report(primary) {
             Some(_) if found.verdict == Verdict::PrimaryStalled => {
                 let what = reason!(health_stalled, primary, why = found.why);
-                down(what, self.explain_unless_replaced())
+                down(what, self.failed_primary_step(primary))
             }
             Some(seen) => self.of_reporting(role, primary, seen),
             None if !self.has_heard_all => unknown(reason!(health_new_leader), Reason::NONE),
             None if self.spec.instances.iter().all(|it| self.report(&it.name).is_none()) => {
                 let (what, next) = (reason!(health_all_silent), reason!(next_check_all_hosts));
-                let what = self.without_route(role, &what).unwrap_or(what);
-                let problem = Problem::new(Code::WritesUnknown, what, next);
-                (Writes::Unknown, Some(Problem { severity: Severity::Critical, ..problem }))
+                maybe_down(self.without_route(role, &what).unwrap_or(what), next)
             }
             None => {
                 let what = match (found.verdict, self.grace_age_ms(primary)) {
@@ -139,19 +144,50 @@ impl Evidence<'_> {
         }
     }
 
+    /// After a restore of the coordinators, a primary may run that the log does not know.
+    fn without_primary(&self) -> Answer {
+        let service = &self.spec.name;
+        let explain = reason!(next_explain, service);
+        let standbys = self.streaming_from_undeclared();
+        if !standbys.is_empty() {
+            return unknown(reason!(health_primary_undeclared, standbys), explain);
+        }
+        let case = Case::of(self.view.state, service, None).filter(Case::lacks_former_primary);
+        let former = case.and_then(|case| case.last_known_primary());
+        if let Some(former) = former.filter(|it| it.depends_on.is_none()) {
+            return maybe_down(
+                reason!(health_former_may_write, primary = former.instance),
+                explain,
+            );
+        }
+        let names = self.spec.instances.iter().map(|it| &it.name);
+        let instances = Vec::from_iter(names.clone().filter(|it| self.report(it).is_none()));
+        if !instances.is_empty() {
+            return unknown(reason!(health_no_primary), reason!(next_await_agents, instances));
+        }
+        match names.filter_map(|it| self.report(it)).any(|it| it.run == Run::Primary) {
+            true => unknown(reason!(health_no_primary), explain),
+            false => down(reason!(health_no_primary), explain),
+        }
+    }
+
+    /// Whether a pause has removed the deadline of the primary's fencer.
+    fn is_disarmed(&self) -> bool {
+        Case::of(self.view.state, &self.spec.name, None).is_some_and(|it| it.has_renewed_in_pause())
+    }
+
     /// Clients that ask the agents may still write, so a lost route does not prove that writes are down.
     fn of_silent(&self, role: &ServiceRole, primary: &InstanceName, why: Reason) -> Answer {
         let service = &self.spec.name;
         if let Some(what) = self.without_route(role, &why) {
-            let next = reason!(next_get_route_back, instance = primary, service);
-            let problem = Problem::new(Code::WritesUnknown, what, next);
-            return (Writes::Unknown, Some(Problem { severity: Severity::Critical, ..problem }));
+            let next = match self.failover_options(None) {
+                Some(options) => reason!(next_get_route_back, instance = primary, service, options),
+                None => reason!(next_check_agent, instance = primary),
+            };
+            return maybe_down(what, next);
         }
-        let case = Case::of(self.view.state, service, None);
         let what = match role.lease.is_none() && self.is_hold_confirmed() {
-            _ if case.is_some_and(|case| case.has_renewed_in_pause()) => {
-                reason!(health_agent_down_disarmed, why)
-            }
+            _ if self.is_disarmed() => reason!(health_agent_down_disarmed, why),
             true => reason!(health_route_kept, why),
             false => why,
         };
@@ -175,7 +211,7 @@ impl Evidence<'_> {
 
     /// Adds to `why` that the primary has lost its write route together with its lease (K9), if it has.
     fn without_route(&self, role: &ServiceRole, why: &Reason) -> Option<Reason> {
-        if role.lease.is_some() || role.paused.is_some() || self.is_hold_confirmed() {
+        if role.lease.is_some() || self.is_hold_confirmed() {
             return None;
         }
         Some(match held_routes::may_hold(&Case::of(self.view.state, &self.spec.name, None)?) {
@@ -228,7 +264,11 @@ impl Evidence<'_> {
                 None => reason!(health_closed, primary),
                 Some(_) => reason!(health_not_running, primary, state = seen.run.as_str()),
             };
-            return down(what, self.explain_unless_replaced());
+            let what = match why_it_does_not_start(seen) {
+                Some(why) => reason!(health_cannot_start, what, why),
+                None => what,
+            };
+            return down(what, self.failed_primary_step(primary));
         }
         let commits = self.commit_age_ms().is_some_and(|ms| ms <= COMMIT_WITHIN_MS);
         let is_open = role.routes_open && seen.serving == role.epoch;
@@ -240,6 +280,7 @@ impl Evidence<'_> {
         // A busy disk is called stalled after half a second, while commits may still return.
         let is_quick = self.commit_age_ms().is_some_and(|ms| ms <= COMMIT_WITHIN_MS / 3);
         let stalled = first_of(&[ConditionKind::DiskStalled]).filter(|_| !is_quick);
+        let is_stalled = stalled.is_some();
         let blocked = stalled.or_else(|| first_of(&BLOCK));
         if commits && is_open && blocked.is_none() {
             return (Writes::Ok, None);
@@ -247,61 +288,56 @@ impl Evidence<'_> {
         if let Some(why) = first_of(&BLIND).filter(|_| is_open && blocked.is_none()) {
             return unknown(why, Reason::NONE);
         }
-        if let Some(set) = &role.set {
-            let streams =
-                seen.senders.iter().filter(|it| it.streams && set.members.contains(&it.to));
-            let (have, need) = (streams.count(), set.k);
-            if have < need as usize {
-                let View { facts, now, .. } = *self.view;
-                let mut standbys =
-                    verdict::others(self.spec, &self.spec.name, primary, facts, now).misses;
-                standbys.retain(|name| self.has_probed_in_vain(name, primary));
-                if !standbys.is_empty() {
-                    let next = reason!(next_check_instance_link, primary, standbys);
-                    return down(reason!(health_link_down, primary, standbys), next);
-                }
-                let what = reason!(
-                    health_lacks_standbys,
-                    primary,
-                    have,
-                    need,
-                    members = Vec::from_iter(&set.members)
-                );
-                return down(what, self.way_to_standbys());
-            }
+        if let Some(answer) = self.without_standbys(role, primary, seen) {
+            return answer;
         }
-        let next = self.explain_unless_replaced();
+        let service = &self.spec.name;
         let is_for_rpo = seen.condition(ConditionKind::RpoBlocks).is_some();
         match blocked {
-            Some(what) if is_for_rpo => {
-                down(what, reason!(next_lift_rpo, service = self.spec.name))
-            }
-            Some(what) => down(what, next),
+            Some(what) if is_stalled => down(what, self.failed_primary_step(primary)),
+            Some(what) if is_for_rpo => down(what, reason!(next_lift_rpo, service)),
+            Some(what) => down(what, reason!(next_fix_condition, primary)),
             None if !is_open && role.routes_open && seen.may_have_clients => {
                 unknown(reason!(health_agent_resumes, primary), Reason::NONE)
             }
-            None if !is_open => down(reason!(health_closed, primary), next),
+            None if !is_open => {
+                down(reason!(health_closed, primary), self.failed_primary_step(primary))
+            }
             None => match seen.conditions.iter().find(|it| it.is_of_own_commit()) {
                 Some(lock) => unknown(super::problems::condition(primary, lock), Reason::NONE),
-                None => unknown(reason!(health_no_commit, primary), next),
+                None if self.is_postgres() => {
+                    unknown(reason!(health_no_commit, primary), reason!(next_explain, service))
+                }
+                None => unknown(reason!(health_no_check, primary), reason!(next_explain, service)),
             },
         }
     }
 
-    /// The next step for a primary that lacks standbys. Another region may have enough of them.
-    fn way_to_standbys(&self) -> Reason {
-        let service = &self.spec.name;
-        let target = Health::of(self.view, service).ok().and_then(|health| {
-            let others = self.spec.instances.iter().filter(|one| one.name != *health.primary);
-            let ready = others.filter(|one| health.can_switch(&one.name).is_ok());
-            ready.min_by_key(|one| {
-                (self.spec.policy.placement.rank(&one.locality.region), Reverse(one.priority))
-            })
-        });
-        match target {
-            Some(one) => reason!(next_start_standby_or_switch, service, to = one.name),
-            None => reason!(next_start_standby),
+    /// The answer if too few synchronous standbys stream from the primary.
+    fn without_standbys(
+        &self,
+        role: &ServiceRole,
+        primary: &InstanceName,
+        seen: &Observation,
+    ) -> Option<Answer> {
+        let set = role.set.as_ref()?;
+        let streams =
+            |name: &&InstanceName| seen.senders.iter().any(|it| it.streams && it.to == **name);
+        let (connected, missing): (Vec<_>, Vec<_>) = set.members.iter().partition(streams);
+        let (have, need) = (connected.len(), set.k);
+        // A standby whose agent reports is the quickest one to bring back.
+        let standby = missing.into_iter().min_by_key(|name| self.report(name).is_none());
+        let standby = standby.filter(|_| have < need as usize)?;
+        let View { facts, now, .. } = *self.view;
+        let mut standbys = verdict::others(self.spec, &self.spec.name, primary, facts, now).misses;
+        standbys.retain(|name| self.has_probed_in_vain(name, primary));
+        if !standbys.is_empty() {
+            let next = reason!(next_check_instance_link, primary, standbys);
+            return Some(down(reason!(health_link_down, primary, standbys), next));
         }
+        let members = Vec::from_iter(&set.members);
+        let what = reason!(health_lacks_standbys, primary, have, need, members);
+        Some(down(what, self.missing_standby_step(standby)))
     }
 
     /// Whether the newest probe of this standby got no answer from the primary's address.
@@ -312,22 +348,26 @@ impl Evidence<'_> {
         sights.any(|it| it.instance == *primary && it.has_failed())
     }
 
-    /// One host is no region.
+    /// One dead host is not a dead region. A refused connection suggests a live host, but it does not prove that
+    /// the server has stopped, because a firewall may have sent it.
     fn silence_of(&self, holder: &InstanceSpec) -> Reason {
         let (primary, region) = (&holder.name, &holder.locality.region);
         let there = self.spec.instances.iter().filter(|it| it.locality.region == *region);
         let mut others = there.filter(|it| it.name != *primary).peekable();
         match others.peek().is_some() && others.all(|it| self.report(&it.name).is_none()) {
             true => reason!(health_region_silent, region, primary),
+            false if self.view.facts.is_refused(&self.spec.name, primary, self.view.now) => {
+                reason!(health_host_refuses, primary)
+            }
             false => reason!(health_host_silent, primary),
         }
     }
+}
 
-    /// An open role change is a problem of its own, and has the next step.
-    fn explain_unless_replaced(&self) -> Reason {
-        match self.role_change() {
-            Some(_) => Reason::NONE,
-            None => reason!(next_explain, service = self.spec.name),
-        }
-    }
+/// The agent's own account of a server that does not run. It reports `starts_fail` only after several
+/// attempts, so the error of the last attempt has to do until then.
+fn why_it_does_not_start(seen: &Observation) -> Option<&str> {
+    let causes = [ConditionKind::StartsFail, ConditionKind::DiskFull, ConditionKind::ConfigInvalid];
+    let condition = causes.into_iter().find_map(|kind| seen.condition(kind));
+    Some(condition.map_or(seen.problem.as_str(), |it| &it.detail)).filter(|why| !why.is_empty())
 }

@@ -143,7 +143,7 @@ async fn acknowledge(
         cluster.call("acknowledge the failover", method::ACKNOWLEDGE_FAILOVER, request).await?;
     let text = match (answer.changed, request.primary_is_gone) {
         (true, true) => "the old primary counts as gone",
-        (true, false) => "the lost commits are acknowledged",
+        (true, false) => "the loss is acknowledged",
         (false, true) => "no such waived fence is open; nothing was changed",
         (false, false) => {
             "no such loss is open; nothing was changed. A waived fence needs --primary-is-gone"

@@ -21,8 +21,8 @@ pub fn cause(word: &str) -> Option<String> {
     let text = match (Option::from_word(word), Option::from_word(word), Cause::from_word(word)) {
         _ if word.is_empty() => return None,
         (.., Cause::Operator | Cause::Switchover) => return None,
-        (Some(Verdict::PrimaryProcessDead), ..) => "PostgreSQL died on the primary",
-        (Some(Verdict::PrimaryStopped), ..) => "PostgreSQL was stopped on the primary",
+        (Some(Verdict::PrimaryProcessDead), ..) => "The server died on the primary",
+        (Some(Verdict::PrimaryStopped), ..) => "The server was stopped on the primary",
         (Some(Verdict::PrimaryHostSilent), ..) => "The primary's host stopped answering",
         (Some(Verdict::ZoneDown), ..) => "The primary's zone stopped answering",
         (Some(Verdict::RegionDown), ..) => "The primary's region stopped answering",
@@ -46,15 +46,17 @@ pub fn cause(word: &str) -> Option<String> {
 pub fn stage(kind: OperationKind, phase: Phase) -> &'static str {
     match phase {
         Phase::Prepare if kind == OperationKind::Switchover => {
-            "The primary runs a checkpoint, and still takes writes."
+            "The primary prepares for its shutdown, and still takes writes."
         }
         Phase::Prepare => "The failover is announced, and nothing is fenced yet.",
         Phase::Drain => "Routers stop sending new sessions to the primary.",
         Phase::Fence if kind == OperationKind::Switchover => {
-            "The old primary shuts down, and sends its last WAL."
+            "The old primary shuts down, and sends its last writes."
         }
         Phase::Fence if kind == OperationKind::Takeover => "The lost site is fenced.",
-        Phase::Fence => "The old primary is ordered to stop, and the standbys report their WAL.",
+        Phase::Fence => {
+            "The old primary is ordered to stop, and the standbys report their positions."
+        }
         Phase::Approval | Phase::Ask => "The operation waits for approvers.",
         Phase::Promote => "The role is granted, and the instance becomes primary.",
         Phase::Repair => "The write route is open. The other instances return as standbys.",
@@ -92,10 +94,10 @@ pub fn out(row: &v1::Operation) -> String {
     let old = &row.from;
     let all = [
         (P::NoHolder, "The service had no primary before.".to_owned()),
-        (P::Stopped, format!("The agent of {old} confirmed that PostgreSQL had stopped.")),
+        (P::Stopped, format!("The agent of {old} confirmed that its server had stopped.")),
         (
             P::Lapsed,
-            format!("The lease of {old} expired, and its fencer kills PostgreSQL by then."),
+            format!("The lease of {old} expired, and its fencer kills the server by then."),
         ),
         (P::NeverActed, format!("{old} never confirmed its role, so it never took a write in it.")),
         (
@@ -111,7 +113,7 @@ pub fn out(row: &v1::Operation) -> String {
             P::HoldLapsed,
             format!(
                 "{old} may run without the coordinators only for a limited time. That \
-            time passed, and its fencer kills PostgreSQL by then."
+            time passed, and its fencer kills the server by then."
             ),
         ),
         (P::SwitchedOff, format!("The fence hook confirmed that the host of {old} was off.")),
@@ -127,8 +129,8 @@ pub fn complete(row: &v1::Operation) -> String {
     let all = [
         (P::First, "The service had no earlier writes.".to_owned()),
         (P::NoData, "The service has no data.".to_owned()),
-        (P::HoldsResign, format!("{new} received all WAL of {old}, up to its shutdown.")),
-        (P::LastHolder, format!("{new} was the last primary itself, and has its own WAL.")),
+        (P::HoldsResign, format!("{new} received all writes of {old}, up to its shutdown.")),
+        (P::LastHolder, format!("{new} was the last primary itself, and has its own data.")),
         (
             P::Recruits,
             format!(

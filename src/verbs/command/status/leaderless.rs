@@ -19,7 +19,7 @@ const HEADLINE: &str = "\
 Writes are UNKNOWN: the coordinators have no leader, so Regent cannot check them or fail over.
 ";
 const BY_MODE: &str = "\
-A primary in quorum mode goes on while its standbys confirm, unless its policy limits that.
+A primary in quorum mode continues while its standbys confirm commits, unless its policy limits that.
 A primary in lease mode stops when its lease ends.
 ";
 const NEXT: &str = "\
@@ -38,8 +38,11 @@ impl LastKnown {
         let expected = self.expected_by_hold();
         let blocks = self.policy.placement.as_ref().is_some_and(|it| it.on_rpo() == OnRpo::Block);
         // Only a renewal can release the primary from a remote standby that it has named (H7).
-        match blocks && expected.starts_with("writes go on") {
-            true => format!("{expected}, unless a remote standby fails or lags (hard RPO)"),
+        match blocks && !expected.starts_with("no writes") {
+            true => format!(
+                "{expected}. Under the hard RPO, commits block if any remote standby that was \
+                 keeping up is lost or lags"
+            ),
             false => expected,
         }
     }
@@ -54,15 +57,18 @@ impl LastKnown {
             _ if role.phase() == Phase::Prepare => {
                 "maybe no writes: a role change was pending".to_owned()
             }
-            _ if role.paused.is_some() => "writes go on while the primary runs (paused)".to_owned(),
+            _ if role.paused.is_some() => {
+                "writes continue while the primary runs (paused)".to_owned()
+            }
             _ if policy.on_coordinator_loss() == CoordinatorLoss::Hold && role.set.is_none() => {
-                "writes go on while the primary runs, and each standby that streamed".to_owned()
+                "writes continue while the primary and all standbys that were streaming stay up"
+                    .to_owned()
             }
             _ if !holds => {
                 let ttl = policy.ttl_ms.map_or("one lease".to_owned(), health::span);
                 format!("writes stop within {ttl} without coordinators")
             }
-            0 => "writes go on while the primary and its sync standbys run".to_owned(),
+            0 => "writes continue while the primary and its sync standbys run".to_owned(),
             ms => format!("writes stop within {} without coordinators", health::span(ms)),
         }
     }

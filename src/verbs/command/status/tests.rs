@@ -8,6 +8,7 @@ use regent_core::id::Locality;
 use regent_core::reason;
 use regent_core::reason::Reason;
 use regent_core::role::observe::{Restorable, Run, Versions};
+use regent_core::spec::Engine;
 use regent_core::time::WallMs;
 use regent_rpc::convert::summary::summary_out;
 use regent_rpc::pb::v1;
@@ -47,6 +48,7 @@ fn well(service: &str) -> ServiceSummary {
     };
     let mut summary = ServiceSummary {
         service: service.parse().unwrap(),
+        engine: Engine::Postgres,
         writes: Writes::Ok,
         since: WallMs(NOW - 134_000),
         is_since_exact: true,
@@ -107,6 +109,12 @@ impl Scene {
             }
         }
         self.with(Severity::Critical, what, next)
+    }
+
+    /// The problem that was added last is minor.
+    fn minor(mut self) -> Self {
+        self.orders.problems.last_mut().unwrap().is_minor = true;
+        self
     }
 
     fn runs(mut self, which: &[usize], run: Run) -> Self {
@@ -206,41 +214,50 @@ fn screens_of_outages() {
     let (service, primary, instances, have, need) = ("orders", "pg1", "pg2", 0_u64, 1_u64);
     let mut scene = Scene::new();
     scene.orders.since = WallMs(NOW - 900);
+    let wait = reason!(next_wait_or_explain, service, kind = "failover");
     (scene.silent(&[0]).runs(&[1, 2], Run::Standby))
-        .down(reason!(health_host_silent, primary), Reason::NONE)
-        .with(
-            Severity::Ok,
-            reason!(health_role_change, kind = "failover"),
-            reason!(next_wait_or_explain, service),
-        )
+        .down(reason!(health_host_silent, primary), wait.clone())
+        .with(Severity::Ok, reason!(health_role_change, kind = "failover"), wait)
+        .minor()
         .shows("failover", "critical");
     let paused = reason!(health_paused, by = "operator/ann", why = "disk swap");
     (Scene::new().runs(&[0], Run::Down).runs(&[1, 2], Run::Standby))
-        .down(reason!(health_not_running, primary, state = "down"), reason!(next_explain, service))
+        .down(reason!(health_not_running, primary, state = "down"), reason!(next_resume, service))
         .with(Severity::Warning, paused, reason!(next_resume, service))
         .shows("paused", "critical");
+    let degrade = reason!(next_degrade, service);
+    let slow =
+        reason!(health_fencer_slow, instance = "pg3", took_ms = 192_u64, budget_ms = 250_u64);
     (Scene::new().silent(&[1]))
         .down(
             reason!(health_lacks_standbys, primary, have, need, members = instances),
-            reason!(next_start_standby),
+            reason!(next_replace_standby, service, standby = "pg2", degrade),
         )
         .with(
             Severity::Warning,
             reason!(health_silent, instances),
             reason!(next_check_hosts, instances),
         )
+        .with(Severity::Warning, slow, reason!(next_raise_budget, ms = 384_u64))
+        .minor()
         .shows("no-standby", "critical");
+}
+
+#[test]
+fn screens_of_outages_that_wait_for_an_operator() {
+    let (service, primary, instances, have) = ("orders", "pg1", "pg2", 0_u64);
+    let approve = reason!(next_approve, service, id = 1570_u64, to = "pg3");
     let (kind, detail) = ("writes_refused", "cannot execute UPDATE in a read-only transaction");
     Scene::new()
         .down(
             reason!(health_condition, instance = primary, kind, detail),
-            reason!(next_explain, service),
+            reason!(next_fix_condition, primary),
         )
         .shows("read-only", "critical");
     let asks = reason!(health_failover_asks, to = "pg3", region = "us", have, need = 2_u64);
     (Scene { dead_nodes: 1, ..Scene::new() }.silent(&[0, 1]).runs(&[2], Run::Standby))
-        .down(reason!(health_region_silent, region = "eu", primary), Reason::NONE)
-        .with(Severity::Warning, asks, reason!(next_approvals_show, service))
+        .down(reason!(health_region_silent, region = "eu", primary), approve.clone())
+        .with(Severity::Warning, asks, approve)
         .with(
             Severity::Warning,
             reason!(health_silent, instances),
@@ -250,6 +267,22 @@ fn screens_of_outages() {
     (Scene::new().runs(&[0], Run::Stopping))
         .down(reason!(health_cutover, kind = "upgrade"), reason!(next_database_show, service))
         .shows("upgrade", "critical");
+}
+
+#[test]
+fn screens_of_other_engines_have_none_of_the_terms_of_postgresql() {
+    for (engine, name) in [(Engine::Driver, "driver"), (Engine::Exec, "program")] {
+        let mut scene = Scene::new();
+        (scene.orders.engine, scene.orders.restorable) = (engine, None);
+        scene.orders.primary_loss = Exposure::About(Lag::default());
+        for it in &mut scene.orders.instances[1..] {
+            it.is_sync = false;
+            it.state = if engine == Engine::Exec { InstanceState::Ready } else { it.state };
+        }
+        scene.shows(name, "ok");
+        let text = screen::as_text(&scene.status(Some("orders"))).to_lowercase();
+        assert!(!text.contains("commit") && !text.contains("replay"), "{text}");
+    }
 }
 
 #[test]
@@ -340,5 +373,5 @@ fn without_a_leader_a_hard_rpo_depends_on_each_remote_standby() {
     let mut service = last_known(("orders", "pg1", CoordinatorLoss::Hold));
     service.policy.placement.get_or_insert_default().set_on_rpo(v1::placement::OnRpo::Block);
     let screen = super::leaderless::as_json(&[service]).to_string();
-    assert!(screen.contains("unless a remote standby fails or lags (hard RPO)"), "{screen}");
+    assert!(screen.contains("commits block if any remote standby that was keeping up"), "{screen}");
 }

@@ -26,7 +26,7 @@ use crate::state::windows::WindowKind;
 use crate::time::WallMs;
 
 pub const KILL: Step = Step::Strike { fault: Fault::Kill, instance: None };
-const AWAY: Step = Step::Switchover { to: Destination::Near, unprotected: false };
+pub const AWAY: Step = Step::Switchover { to: Destination::Near, unprotected: false };
 const STAY: Step = Step::Stay { seconds: 30 };
 
 /// The bench with a probe, and with agents that checkpoint and cause faults.

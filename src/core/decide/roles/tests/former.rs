@@ -175,6 +175,18 @@ fn a_paused_lease_mode_primary_has_no_deadline_and_needs_a_waiver() {
 }
 
 #[test]
+fn writes_are_unknown_while_a_paused_former_primary_may_run() {
+    let mut bench = holding(&["b"], |_| {});
+    let pause = RoleCommand::SetPause { paused: true, reason: "so".into() };
+    bench.apply(Command::Role(service(), pause));
+    let mut bench = bench.restored_with_only(&["b", "c"]);
+    bench.run(3_000);
+    let summary = Watched::settled(bench);
+    let cause = summary.problems[0].what.code();
+    assert_eq!((summary.writes, cause), (Writes::Unknown, Some("health_former_may_write")));
+}
+
+#[test]
 fn a_backup_from_before_a_switchover_proves_nothing_about_the_later_primary() {
     let mut bench = Bench::established(spec(Mode::Quorum));
     let backup = bench.state.clone();

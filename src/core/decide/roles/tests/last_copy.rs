@@ -17,7 +17,7 @@ const ALL: [&str; 3] = ["a", "b", "c"];
 
 impl Bench {
     /// The host goes down, and its session ends.
-    fn lose_host(&mut self, who: &str) {
+    pub(super) fn lose_host(&mut self, who: &str) {
         self.cut(&[who], true, 0);
         let session = self.role().instances[&name(who)].session;
         let Some(row) = self.state.sessions().get(&session) else { return };
@@ -47,7 +47,7 @@ impl Bench {
     }
 
     /// The agent repeats its start from another disk, whose WAL is so much longer than its original's.
-    fn comes_back(&mut self, who: &'static str, more: u64) {
+    pub(super) fn comes_back(&mut self, who: &'static str, more: u64) {
         let (wal, disk) = (self.agents[who].wal, self.role().instances[&name(who)].disk + 10);
         self.start(who, disk);
         self.agents.get_mut(who).unwrap().wal = Position { end: Lsn(wal.end.0 + more), ..wal };

@@ -23,7 +23,7 @@ impl Bench {
     }
 
     /// A service whose primary has renewed during a pause, under the fencer [`RUN`].
-    fn paused(mode: Mode, level: u32) -> Self {
+    pub(super) fn paused(mode: Mode, level: u32) -> Self {
         let mut bench = Self::established_at(spec(mode), level);
         bench.run = RUN;
         bench.reopen("a");

@@ -45,12 +45,17 @@ impl Watched {
     }
 
     /// The same for a leader that has led for long enough to read silence.
-    pub fn settled(mut bench: Bench) -> ServiceSummary {
+    pub fn settled(bench: Bench) -> ServiceSummary {
+        Self::since_long(bench).now()
+    }
+
+    /// Such a leader.
+    pub fn since_long(mut bench: Bench) -> Self {
         bench.now -= 3_000;
         let mut watched = Self { bench, summaries: Summaries::default(), term: 1 };
         watched.now();
         watched.bench.now += 3_000;
-        watched.now()
+        watched
     }
 
     fn now(&mut self) -> ServiceSummary {

@@ -254,7 +254,7 @@ impl Bench {
     }
 
     /// Whether enough members of the set that `who` is ordered to lead with stream from it.
-    fn commits_return(&self, who: &str) -> bool {
+    pub fn commits_return(&self, who: &str) -> bool {
         let order = self.agents[who].notebook.directive.as_ref().map(|it| &it.order);
         let Some(Order::Lead { set }) = order else { return false };
         let streams = |other: &&InstanceName| self.is_streaming(other.as_str()) == Some(who);

@@ -1,0 +1,169 @@
+//! The operator's next step during an outage, including the way out if a missing host never returns.
+//!
+//! A step may suggest a command only in a state in which that command makes progress. The test
+//! `roles/tests/remedies.rs` runs each one.
+
+use std::cmp::Reverse;
+
+use super::evidence::Evidence;
+use crate::decide::health::Health;
+use crate::decide::roles::{flap_control, is_in_scope};
+use crate::id::InstanceName;
+use crate::reason;
+use crate::reason::Reason;
+use crate::spec::{InstanceSpec, OnViolation, TooFewSync};
+use crate::state::role::judge::{Case, electable};
+use crate::state::role::row::ServiceRole;
+
+/// An ordinary failover has promoted a standby within this time.
+const USUAL_FAILOVER_MS: u64 = 15_000;
+
+impl Evidence<'_> {
+    /// The step when only quarantined data is left.
+    pub fn last_copy_step(&self) -> Option<Reason> {
+        let service = &self.spec.name;
+        let is_due = self.view.state.is_down_to_last_copy(service)
+            && !self.role.is_some_and(ServiceRole::admits);
+        is_due.then(|| reason!(next_last_copy, service, options = self.freeze_option()))
+    }
+
+    /// The step while a role change depends on an approval request.
+    pub fn approval_step(&self) -> Option<Reason> {
+        let row = self.role_change().filter(|row| row.to.is_none())?;
+        let (asked, service) = (row.approval.as_ref()?, &self.spec.name);
+        let (id, to) = (asked.id, &asked.candidate);
+        let old = row.from.as_ref().map_or("the former primary", InstanceName::as_str);
+        match &asked.answer {
+            None if asked.without_out => Some(reason!(next_approve_unfenced, service, id, old, to)),
+            None => Some(reason!(next_approve, service, id, to)),
+            Some(answer) if !answer.granted => Some(self.step_after_denial(old, to)),
+            // Such an approval only lets the failover begin, so it cannot waive a proof.
+            Some(_) if asked.without_out || asked.outlasts_renewals() => None,
+            Some(_) => {
+                let lacks_proof = Case::of(self.view.state, service, None)?.out(to).is_err();
+                lacks_proof.then(|| reason!(next_waive_proof, service, id, old))
+            }
+        }
+    }
+
+    fn step_after_denial(&self, old: &str, candidate: &InstanceName) -> Reason {
+        let (service, state) = (&self.spec.name, self.view.state);
+        let options = match self.role.and_then(|role| role.fence.as_ref()) {
+            None => self.failover_options(Some(candidate)),
+            Some(_) if state.may_redirect(service, None) => Some(self.freeze_option().to_owned()),
+            // The denial is binding, or some coordinators are too old to replace the request.
+            Some(_) => None,
+        };
+        match options {
+            Some(options) => reason!(next_fail_over_again, service, old, options),
+            None => reason!(next_start_old_primary, old),
+        }
+    }
+
+    /// The step for a primary that is dead, hangs, or does not open.
+    pub fn failed_primary_step(&self, primary: &InstanceName) -> Reason {
+        let service = &self.spec.name;
+        if let Some(row) = self.role_change() {
+            let began = self.failover_began().filter(|_| row.to.is_none());
+            let is_stuck = began.is_some_and(|at| at < self.ago(USUAL_FAILOVER_MS));
+            return match self.awaited_replay() {
+                Some(replay) => replay.next,
+                None if is_stuck && self.refuses_loss() => {
+                    reason!(next_return_or_restore, primary)
+                }
+                None => reason!(next_wait_or_explain, service, kind = row.kind.name()),
+            };
+        }
+        if self.service.quarantine.is_some() {
+            return reason!(next_services_show, service);
+        }
+        if self.role.is_some_and(|role| role.paused.is_some()) {
+            return reason!(next_resume, service);
+        }
+        let Some(options) = self.failover_options(None) else {
+            return reason!(next_start_candidate, primary);
+        };
+        if self.refuses_loss() && self.lacks_sync_standbys() {
+            return reason!(next_return_or_restore, primary);
+        }
+        match flap_control(self.view, service) {
+            Some(_) => reason!(next_fail_over_flapping, service, primary, options),
+            None => reason!(next_fail_over, service, primary, options),
+        }
+    }
+
+    /// The step for a primary whose commits wait for the synchronous standby `standby`.
+    pub fn missing_standby_step(&self, standby: &InstanceName) -> Reason {
+        let service = &self.spec.name;
+        let target = Health::of(self.view, service).ok().and_then(|health| {
+            let others = self.spec.instances.iter().filter(|one| one.name != *health.primary);
+            self.preferred(others.filter(|one| health.can_switch(&one.name).is_ok()))
+        });
+        if let Some(to) = target {
+            let options = self.freeze_option();
+            return reason!(next_start_standby_or_switch, service, standby, to, options);
+        }
+        if self.spec.policy.on_too_few_sync == TooFewSync::Degrade {
+            return reason!(next_start_standby);
+        }
+        let degrade = reason!(next_degrade, service);
+        match self.report(standby) {
+            // The log refuses to replace an instance whose agent is connected.
+            Some(_) => reason!(next_fix_standby, service, standby, degrade),
+            None => reason!(next_replace_standby, service, standby, degrade),
+        }
+    }
+
+    /// The options with which `regent failover` can promote a standby now. `None`: no standby that could
+    /// take over reports.
+    pub fn failover_options(&self, wanted: Option<&InstanceName>) -> Option<String> {
+        let (role, primary) = (self.role?, self.holder()?);
+        let can_lead = |one: &&InstanceSpec| {
+            one.name != primary.name
+                && self.report(&one.name).is_some()
+                && electable(self.spec, role, &one.name).is_ok()
+        };
+        let candidates = || self.spec.instances.iter().filter(can_lead);
+        let is_default = |one: &InstanceSpec| {
+            self.spec.is_near(&primary.name, &one.name)
+                && is_in_scope(self.spec, Some(primary), one)
+        };
+        if candidates().any(is_default) {
+            return Some(self.freeze_option().to_owned());
+        }
+        // With --to, a failover to another region requests approval before it fences the primary.
+        let to = wanted.filter(|name| candidates().any(|one| one.name == **name));
+        let to = to.or_else(|| self.preferred(candidates()))?;
+        Some(format!(" --to {to}{}", self.freeze_option()))
+    }
+
+    fn preferred<'s>(
+        &self,
+        instances: impl Iterator<Item = &'s InstanceSpec>,
+    ) -> Option<&'s InstanceName> {
+        let rank = |one: &InstanceSpec| self.spec.policy.placement.rank(&one.locality.region);
+        instances.min_by_key(|one| (rank(one), Reverse(one.priority))).map(|one| &one.name)
+    }
+
+    fn freeze_option(&self) -> &'static str {
+        match self.view.state.freeze_of(&self.spec.name, self.view.wall) {
+            Some(_) => " --override-freeze",
+            None => "",
+        }
+    }
+
+    /// Declaring "ask" would not help, because the stricter policy stays in force until the primary has
+    /// confirmed the change.
+    fn refuses_loss(&self) -> bool {
+        let policy = self.view.state.policy_in_force(&self.spec.name);
+        policy.is_some_and(|it| it.loss_bound.on_violation == OnViolation::Refuse)
+    }
+
+    /// Whether too few members of the sync set report to prove that a failover loses nothing.
+    fn lacks_sync_standbys(&self) -> bool {
+        let names = self.spec.instances.iter().map(|one| &one.name);
+        let reporting = names.filter(|name| self.report(name).is_some());
+        let set = self.role.and_then(|role| role.set.as_ref());
+        set.is_some_and(|set| !set.is_degraded() && !set.is_met_by(reporting))
+    }
+}
