@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::symptoms::{Survey, of_request};
 use crate::alert::{AlertKind, MAX_LINES, MAX_NAMED, Message, Symptom};
-use crate::spec::Engine;
 use crate::decide::summary::{InstanceState, ServiceSummary, Writes};
 use crate::id::{InstanceName, Locality};
+use crate::spec::Engine;
 use crate::state::alerts::Alert;
 use crate::state::role::row::Operation;
 
