@@ -48,25 +48,42 @@ SELECT format('trigger %I of %s would fire twice', tgname, tgrelid::regclass) FR
 SELECT 'it has large objects' FROM pg_largeobject_metadata LIMIT 1;
 SELECT format('subscription %I would go on writing', subname) FROM pg_subscription
   WHERE subdbid = (SELECT oid FROM pg_database WHERE datname = current_database());";
-/// Without an index the subscriber finds a row by comparing each column, and `json` or `point` has no
-/// equality. Inserts need none, so only a table that has had an update or a delete counts.
+/// Under `REPLICA IDENTITY FULL` without a primary key, the subscriber changes the first row whose columns
+/// are all equal by their types' default operators (`tuples_equal` in PostgreSQL's `execReplication.c`).
+///
+/// - A type without such an operator, such as `json` or `point`, stops replication at the first `UPDATE` or
+///   `DELETE`. `DISTINCT` looks up the same operator, also for arrays, domains and composite types.
+/// - With `citext` or a nondeterministic collation, different strings are equal, so the subscriber may change
+///   the wrong row.
+///
+/// A table that has only had inserts is refused too, because nothing prevents a `DELETE` during the upgrade.
 const INCOMPARABLE: &str = "DO $$ DECLARE it record; found text[] := '{}'; BEGIN
-  FOR it IN SELECT atttypid::regtype AS type, min(format('%I of %s', attname, c.oid::regclass)) AS name
-    FROM pg_class c JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 AND NOT attisdropped
-    WHERE relkind = 'r' AND relpersistence = 'p' AND relreplident = 'f' AND attgenerated = ''
-      AND pg_stat_get_tuples_updated(c.oid) + pg_stat_get_tuples_deleted(c.oid) > 0
-      AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary AND indimmediate)
-    GROUP BY 1
+  FOR it IN WITH RECURSIVE parts (name, declared, type, coll) AS (
+      SELECT format('%I of %s', attname, c.oid::regclass), atttypid, atttypid, attcollation
+        FROM pg_class c JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 AND NOT attisdropped
+        WHERE relkind = 'r' AND relpersistence = 'p' AND relreplident = 'f' AND attgenerated = ''
+          AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary AND indimmediate)
+      UNION SELECT name, declared, part.* FROM parts JOIN pg_type t ON t.oid = type, LATERAL (
+        SELECT unnest(ARRAY[typbasetype, typelem]), 0::oid
+        UNION ALL SELECT atttypid, attcollation FROM pg_attribute WHERE attrelid = typrelid AND attnum > 0
+        UNION ALL SELECT rngsubtype, rngcollation FROM pg_range WHERE rngtypid = t.oid) part)
+    SELECT declared::regtype AS type, array_agg(DISTINCT name) AS names, array_agg(DISTINCT name) FILTER (
+      WHERE type IN (SELECT oid FROM pg_type WHERE typname = 'citext')
+        OR coll IN (SELECT oid FROM pg_collation WHERE NOT collisdeterministic)) AS inexact
+    FROM parts GROUP BY 1
   LOOP
     BEGIN
       EXECUTE format('SELECT DISTINCT NULL::%s WHERE false', it.type);
+      found := found || ARRAY(SELECT name || ' treats different strings as equal'
+        FROM unnest(it.inexact) name);
     EXCEPTION WHEN undefined_function THEN
-      found := found || format('column %s has no equality, so its table needs a primary key', it.name);
+      found := found || ARRAY(SELECT name || ' has no equality operator' FROM unnest(it.names) name);
     END;
   END LOOP;
-  PERFORM set_config('regent.found', array_to_string(found[:10], E'\\n'), false);
+  PERFORM set_config('regent.found', found[:10]::text, false);
 END $$;
-SELECT current_setting('regent.found') WHERE current_setting('regent.found') <> '';";
+SELECT format('column %s, so its table needs a primary key', it)
+  FROM unnest(current_setting('regent.found')::text[]) it;";
 const DROP_SLOTS: &str = "DO $$ BEGIN LOOP
   PERFORM pg_terminate_backend(active_pid) FROM pg_replication_slots
     WHERE slot_name LIKE 'regent\\_upgrade\\_%';

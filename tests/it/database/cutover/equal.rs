@@ -90,7 +90,7 @@ async fn a_difference_gives_an_upgrade_up_and_an_ordinary_database_passes() {
 }
 
 /// Each statement makes an object at which an upgrade would fail, and the next one removes it.
-const OBSTACLES: [(&str, &str, &str); 9] = [
+const OBSTACLES: [(&str, &str, &str); 12] = [
     (
         "CREATE DOMAIN code AS regproc; CREATE TABLE calls (all_of code[])",
         "DROP TABLE calls",
@@ -126,10 +126,27 @@ const OBSTACLES: [(&str, &str, &str); 9] = [
         "function public.native() needs the library absent",
     ),
     (
-        "CREATE TABLE notes (body json); ALTER TABLE notes REPLICA IDENTITY FULL;
-         INSERT INTO notes VALUES ('1'); DELETE FROM notes",
+        "CREATE TABLE notes (body json); ALTER TABLE notes REPLICA IDENTITY FULL",
         "DROP TABLE notes",
         "column body of public.notes has no equality",
+    ),
+    (
+        "CREATE DOMAIN spots AS point[]; CREATE TYPE trip AS (stops spots);
+         CREATE TABLE trips (it trip); ALTER TABLE trips REPLICA IDENTITY FULL",
+        "ALTER TABLE trips ADD id int PRIMARY KEY",
+        "column it of public.trips has no equality",
+    ),
+    (
+        "CREATE EXTENSION citext; CREATE DOMAIN tag AS citext;
+         CREATE TABLE tags (it tag[]); ALTER TABLE tags REPLICA IDENTITY FULL",
+        "DROP TABLE tags",
+        "column it of public.tags treats different strings as equal",
+    ),
+    (
+        "CREATE COLLATION caseless (provider = icu, locale = '@colStrength=secondary', deterministic = false);
+         CREATE TABLE words (it text COLLATE caseless); ALTER TABLE words REPLICA IDENTITY FULL",
+        "DROP TABLE words; DROP COLLATION caseless",
+        "column it of public.words treats different strings as equal",
     ),
 ];
 
