@@ -1,5 +1,6 @@
 //! `regent database`: restores and major upgrades of a whole service, and the way back.
 
+mod remedy;
 mod show;
 
 use std::time::{Duration, Instant};
@@ -302,7 +303,7 @@ async fn follow(
             CliError::refused(format!("cutover {id} was aborted, and {service} has kept its data"));
         // The text above has the reasons already. A program that reads only the error needs them there.
         let reasons = now.given_up.iter().filter(|_| context.out.is_json());
-        let hint = "remove the cause, and run the command again";
+        let hint = remedy::after_abort(cluster, service).await;
         return Err(reasons.fold(error, CliError::because).hint(hint));
     }
     if show::has_swapped(&now) {

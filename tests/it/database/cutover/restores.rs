@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use regent_core::spec::Mode;
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::{SERVICE, start_agent};
 use regent_lab::writer::Fate;
 
 use super::site::{Site, program, refused, said, well, without_archive};
@@ -265,4 +265,47 @@ async fn a_delayed_standby_stays_behind_through_a_failover_and_gives_deleted_row
         (site.dirs("wal"), site.sql(primary, "INSERT INTO t VALUES (0) RETURNING id").await),
         (3, "0".into())
     );
+}
+
+/// The words of the command that the hint of a refusal suggests.
+fn suggested(out: &std::process::Output) -> Vec<String> {
+    let text = said(out);
+    let command = text.rsplit_once("`regent ").and_then(|(_, rest)| rest.split_once('`'));
+    command.unwrap_or_else(|| panic!("{text}")).0.split_whitespace().map(str::to_owned).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_beside_a_lost_standby_suggests_the_command_that_lets_it_succeed() {
+    let mut site = Site::up("restore-lost", Mode::Quorum, |text, _| text).await;
+    let primary = site.rig.redundant().await;
+    let (lost, last) = ((primary + 1) % 3, (primary + 2) % 3);
+    well(&site.backup(primary, &[]));
+    site.sql(primary, ROWS).await;
+    let restore = format!("--to {} --reason deleted", site.moment(primary).await);
+    site.sql(primary, "DELETE FROM t").await;
+    archived(&site, primary).await;
+    let run = |site: &Site, words: &[String]| {
+        site.rig.cluster.verb(&words.iter().map(String::as_str).collect::<Vec<_>>())
+    };
+
+    site.rig.kill_host(lost);
+    let words = suggested(&site.database("restore", &restore));
+    assert_eq!(words[..4], ["instances", "remove", SERVICE, site.rig.name(lost).as_str()]);
+    well(&run(&site, &words));
+    well(&site.database("restore", &restore));
+
+    // Commits need the last standby, so it cannot be removed.
+    site.rig.kill_host(last);
+    let words = suggested(&site.database("restore", &restore));
+    assert_eq!(words[..4], ["instances", "replace", SERVICE, site.rig.name(last).as_str()]);
+    let instance = site.rig.instances()[last].clone();
+    for dir in [instance.data_dir(), instance.state_dir()] {
+        fs::remove_dir_all(dir).unwrap();
+    }
+    well(&run(&site, &words));
+    start_agent(&mut site.rig.cluster.lab, last).unwrap();
+    let streams = "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'";
+    until("the new standby", async || site.sql(primary, streams).await == "1").await;
+    well(&site.database("restore", &format!("{restore} --yes")));
+    assert_eq!(site.sql(primary, COUNT).await, "500");
 }

@@ -1,0 +1,43 @@
+//! The hint for a restore or an upgrade that was aborted.
+
+use regent_rpc::convert::words::InstanceState;
+use regent_rpc::method;
+use regent_rpc::pb::v1::service_health::Instance;
+use regent_rpc::pb::v1::{ListHealthRequest, ServiceHealth};
+
+use crate::connect::Cluster;
+
+/// A cutover needs every instance, so the hint says how to proceed without those that do not report.
+pub(super) async fn after_abort(cluster: &Cluster, service: &str) -> String {
+    let request = ListHealthRequest { service: service.to_owned(), after: String::new() };
+    // The abort is the error to report, so a failed call only makes the hint less specific.
+    let answer = cluster.call("ask for the instances", method::LIST_HEALTH, &request).await;
+    let health = answer.into_iter().flat_map(|it| it.services).find(|it| it.service == service);
+    hint(&health.unwrap_or_default())
+}
+
+fn hint(health: &ServiceHealth) -> String {
+    let silent = health.instances.iter().filter(|it| it.state() == Some(InstanceState::Silent));
+    let remedies: Vec<_> = silent.map(|it| remedy(health, it)).collect();
+    if remedies.is_empty() {
+        return "fix the cause, and run the command again".to_owned();
+    }
+    format!("every instance must take part. {} Then run the command again", remedies.join(" "))
+}
+
+fn remedy(health: &ServiceHealth, silent: &Instance) -> String {
+    let (service, name) = (&health.service, &silent.name);
+    // Regent refuses to remove a standby for which commits wait.
+    let has_substitute = health.instances.iter().any(|it| it.sync && it.replicates);
+    let if_lost = if *name == health.primary {
+        "fail over first, because it is the primary".to_owned()
+    } else if silent.sync && !has_substitute {
+        format!(
+            "run `regent instances replace {service} {name} --reason TEXT --yes`, and start its \
+             agent on a new host"
+        )
+    } else {
+        format!("run `regent instances remove {service} {name} --yes`")
+    };
+    format!("Start the agent of {name}. If its host will not return, {if_lost}.")
+}
