@@ -175,7 +175,7 @@ pub fn old_primary(seen: &v1::ExplainResponse, name: &str, terms: &v1::ApprovalT
     let fact =
         seen.instances.iter().find(|one| one.instance == name).and_then(|one| one.fact.as_ref());
     let heard = fact.map_or("does not report".to_owned(), |fact| {
-        format!("last reported {} ago", duration::human(fact.lost_ms.unwrap_or(fact.age_ms)))
+        format!("last reported {} ago", duration::human(fact.age_ms))
     });
     format!("{name} {heard}; {}", goes_on(terms))
 }
@@ -456,6 +456,16 @@ mod tests {
         }
         seen.role = Some(v1::Role::default());
         assert!(!expects_proof(&seen, "pg1", &Default::default()), "the fence has no holder");
+    }
+
+    #[test]
+    fn the_last_report_is_dated_by_its_age_and_not_by_the_end_of_the_connection() {
+        let fact = Some(v1::Fact { age_ms: 15_000, lost_ms: Some(1_538), observation: None });
+        let instances =
+            vec![v1::InstanceView { instance: "pg1".into(), fact, ..Default::default() }];
+        let seen = v1::ExplainResponse { instances, ..Default::default() };
+        let text = old_primary(&seen, "pg1", &Default::default());
+        assert!(text.starts_with("pg1 last reported 15s ago"), "{text}");
     }
 
     #[test]
