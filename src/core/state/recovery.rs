@@ -11,7 +11,8 @@ use super::State;
 use super::describe::{check_text, invalid, not_found};
 use super::journal::Draft;
 use super::role::by_cluster;
-use super::version::{MEASURES_LEVEL, RECOVERY_LEVEL};
+use super::role::row::Operation;
+use super::version::{EVIDENCE_LEVEL, MEASURES_LEVEL, RECOVERY_LEVEL};
 use super::windows::WindowKind;
 use crate::calendar::Span;
 use crate::drill::Targets;
@@ -20,6 +21,7 @@ use crate::limits::{MAX_INSTANCES, MAX_NAME_BYTES, MAX_OUTAGES, MAX_TEXT_BYTES};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
+use crate::role::FenceKind;
 use crate::role::observe::Discarded;
 use crate::spec::{LAST_TIER, ServiceSpec};
 use crate::time::WallMs;
@@ -263,7 +265,12 @@ pub(super) fn record(
     });
     outage.planned_ms =
         outage.span.covered_ms(planned.flat_map(|row| row.open_within(outage.span)).collect());
-    let waits = rows.operations_of(name).flat_map(|(_, row)| row.approval_spans(draft.at));
+    // A crashed primary restarts while its failover is waiting for approval. If that restart ends the outage,
+    // the service has not waited for an answer.
+    let has_restarted = outage.operation.is_none() && draft.level() >= EVIDENCE_LEVEL;
+    let awaited =
+        rows.operations_of(name).filter(|(_, row)| !(has_restarted && is_unanswered_crash(row)));
+    let waits = awaited.flat_map(|(_, row)| row.approval_spans(draft.at));
     outage.approval_ms = Some(outage.span.covered_ms(waits.collect()))
         .filter(|ms| *ms > 0 && draft.level() >= RECOVERY_LEVEL);
     record.outages.push_back(outage);
@@ -274,6 +281,11 @@ pub(super) fn record(
     }
     draft.set_record(name, Some(record));
     Ok(Reply::Done { revision: draft.revision })
+}
+
+fn is_unanswered_crash(row: &Operation) -> bool {
+    matches!(&row.kind, FenceKind::Failover { verdict, .. } if verdict == "PrimaryProcessDead")
+        && row.approval.as_ref().is_none_or(|asked| asked.answer.is_none())
 }
 
 /// A service of an older release was watched at least since its oldest outage.

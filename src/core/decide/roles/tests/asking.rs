@@ -2,6 +2,7 @@
 
 use super::abroad::refusal;
 use super::bench::*;
+use super::drills::Site;
 use crate::authz::Principal;
 use crate::command::{Command, RoleCommand};
 use crate::decide::outages::Outages;
@@ -142,4 +143,15 @@ fn the_policy_keeps_a_failover_abroad_from_going_on_alone() {
     assert_eq!(bench.vote("bob", Say::Yes), "");
     bench.run(5_000);
     assert_eq!(bench.holder(), "c");
+}
+
+#[test]
+fn a_crash_that_ends_with_a_restart_is_not_attributed_to_approvers() {
+    let mut site = Site::new(asking(AskBefore::Always));
+    let sim = site.bench.agents.get_mut("a").unwrap();
+    crate::agent::tests::does(&crate::agent::Step::Kill, &mut sim.notebook, &mut sim.world);
+    sim.world.accepted = false;
+    site.run(10_000);
+    assert_eq!(site.bench.proposals(), ["AskFirst", "CloseFence"]);
+    assert_eq!(site.bench.state.records()[&service()].outages[0].approval_ms, None);
 }
