@@ -98,6 +98,7 @@ impl Agent {
         if let Some(postgres) = self.server.postgres() {
             seen.lacks_site_slot = postgres.tools.member.lacks_slot();
             seen.discarded = postgres.tools.engine.discarded(REPORT_LOSS_FOR);
+            seen.ended_at_fork = postgres.tools.engine.ended_at_fork();
         }
         let agent = regent_rpc::release::version().to_owned();
         seen.versions = Versions { agent, fencer: self.guard.version() };

@@ -71,6 +71,7 @@ pub fn as_json(drill: &v1::Drill) -> Value {
         "stage": drill.stage,
         "outcome": some(&drill.outcome),
         "reason": drill.reason,
+        "waiting_for": some(&drill.waiting_for),
         "asked_at_ms": time.from_ms,
         "ended_at_ms": set(time.until_ms),
         "home": some(&drill.home),
@@ -231,6 +232,9 @@ fn summary(drill: &v1::Drill, plan: &v1::DrillPlan, is_restore: bool) -> Vec<Str
     };
     let colon = if drill.reason.is_empty() { "" } else { ": " };
     let mut all = vec![format!("The drill of {} {outcome}{colon}{}.", plan.service, drill.reason)];
+    if !drill.waiting_for.is_empty() {
+        all.push(format!("It is waiting: {}.", drill.waiting_for));
+    }
     if let Some(ms) = figures(drill).0.filter(|_| !is_restore) {
         all.push(format!("The longest time without a write was {}.", length(ms)));
         all.extend(drill.approval_ms.map(|ms| format!("Approvers took {}.", length(ms))));

@@ -1,6 +1,7 @@
 //! Roles, operations and facts, for programs and for people.
 
 use regent_core::decide::summary::RECENT_MS;
+use regent_rpc::convert::observe::backlog_bytes;
 use regent_rpc::convert::words::{Cause, OperationKind, Phase};
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
@@ -188,7 +189,8 @@ pub fn instance(view: &v1::InstanceView) -> Value {
             "lost_ms": fact.lost_ms,
             "run": text::word(seen.run().as_str_name()),
             "position": position(seen.position.as_ref()),
-            "replay_lag_bytes": seen.replay_lag_bytes,
+            "replay_lag_bytes": backlog_bytes(&seen),
+            "unreceived_bytes": seen.unreceived_bytes,
             "serving": epoch(&seen.serving),
             "upstream": seen.receiver.as_ref().map(|receiver| &receiver.from),
             "streams": seen.receiver.as_ref().is_some_and(|receiver| receiver.streams),

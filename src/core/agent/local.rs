@@ -546,6 +546,7 @@ impl Local {
     pub fn observation(&self, told: &LogView, notebook: &Notebook, now: Reading) -> Observation {
         let run = self.run();
         let seen = self.seen.as_ref().map(|(seen, _)| seen);
+        let replay_lag_bytes = seen.filter(|it| it.in_recovery).map_or(0, |it| it.replay_lag_bytes);
         let receiver = |it: &SeenReceiver| Receiver {
             from: told.addresses.get(&it.address).cloned(),
             streams: it.streams,
@@ -556,7 +557,8 @@ impl Local {
             run: if self.crashed && run == Run::Primary { Run::Down } else { run },
             stopped_in_order: run == Run::Down && (self.stopped_in_order || self.restarting),
             position: self.position(),
-            replay_lag_bytes: self.lag_bytes(),
+            replay_lag_bytes,
+            unreceived_bytes: self.lag_bytes().saturating_sub(replay_lag_bytes),
             receiver: seen.and_then(|seen| seen.receiver.as_ref()).map(receiver),
             senders: seen.map(|seen| seen.senders.clone()).unwrap_or_default(),
             probe: match (&self.probe, self.failing) {

@@ -85,6 +85,13 @@ impl Drills {
     }
 }
 
+/// What keeps a drill from continuing. `None`: it is over, or it only follows its plan.
+pub fn waiting_for(view: &View<'_>, id: Revision) -> Option<Reason> {
+    let row = view.state.drills().get(&id).filter(|row| !row.plan.is_restore())?;
+    let health = Health::of(view, &row.plan.service).ok()?;
+    Look { view, row, memory: &mut Memory::default() }.can_continue(&health).err()
+}
+
 fn describe(turn: &Turn) -> String {
     match turn {
         Turn::Start => "starting the drill".to_owned(),
@@ -142,6 +149,58 @@ impl Look<'_> {
         }
     }
 
+    /// Whether the conditions hold that [`Self::turn`] waits for in this stage.
+    fn can_continue(&self, health: &Health<'_>) -> Result<(), Reason> {
+        let can_begin = || self.is_clear(health).and_then(|()| self.can_finish(health));
+        match (self.row.stage, self.row.running()) {
+            (Stage::Counting | Stage::Over, _) => Ok(()),
+            (Stage::Waiting, _) => self.awaited_turn(health).map_or_else(can_begin, Err),
+            (Stage::Steps, None) => can_begin(),
+            (Stage::Steps, Some(taken)) => {
+                let instance = &taken.instance;
+                match taken.step {
+                    Step::Stay { .. } => self.is_clear(health),
+                    // The fault that the plan has ordered is no obstacle.
+                    _ if self.age_ms(taken.begun.at) < taken.step.least_ms() => Ok(()),
+                    Step::Strike { .. }
+                        if health
+                            .seen(instance)
+                            .is_some_and(|it| it.struck != taken.begun.revision) =>
+                    {
+                        Err(reason!(fault_unconfirmed, instance))
+                    }
+                    _ => self.has_recovered(health),
+                }
+            }
+            (Stage::Homing, _) => match &self.row.home {
+                Some((home, _)) if home != health.primary => {
+                    health.can_resign()?;
+                    health.is_unfrozen()?;
+                    health.can_switch(home)
+                }
+                _ => health.is_whole(),
+            },
+        }
+    }
+
+    /// The other drill or the cooldown that must end before this drill starts.
+    fn awaited_turn(&self, health: &Health<'_>) -> Option<Reason> {
+        let other = self.view.state.drills().iter().find(|(_, row)| row.is_active());
+        let other = other.map(|(id, _)| reason!(drill_runs, id));
+        other.or_else(|| flap_control(self.view, &health.spec.name))
+    }
+
+    /// Whether a step is over. A standby that returns from a role change lags until it has caught up.
+    fn has_recovered(&self, health: &Health<'_>) -> Result<(), Reason> {
+        health.is_whole()?;
+        let lag_ms = health.lag_ms();
+        if lag_ms > self.row.plan.guards.lag_ms {
+            Err(reason!(standby_lags, lag_ms))
+        } else {
+            Ok(())
+        }
+    }
+
     fn age_ms(&self, at: WallMs) -> u64 {
         self.view.wall.0.saturating_sub(at.0)
     }
@@ -166,9 +225,7 @@ impl Look<'_> {
         if !self.is_in_window() {
             return refuse(reason!(window_closed));
         }
-        let other = self.view.state.drills().iter().find(|(_, row)| row.is_active());
-        let other = other.map(|(id, _)| reason!(drill_runs, id));
-        if let Some(why) = other.or_else(|| flap_control(self.view, &health.spec.name)) {
+        if let Some(why) = self.awaited_turn(health) {
             self.memory.hindered = None;
             return if self.row.waits { None } else { refuse(why) };
         }
@@ -273,7 +330,7 @@ impl Look<'_> {
         let (age_ms, least_ms, at) =
             (self.age_ms(taken.begun.at), taken.step.least_ms(), &taken.instance);
         let failed = |why| Some(Turn::Stop(Outcome::Aborted, why));
-        let (lag_ms, limit_ms) = (health.lag_ms(), self.row.plan.guards.lag_ms);
+        let lag_ms = health.lag_ms();
         let lag = (lag_ms > self.row.worst.lag_ms).then_some(Turn::Lag(lag_ms));
         let operation =
             self.view.state.operations().get(&(health.spec.name.clone(), taken.begun.revision));
@@ -318,10 +375,7 @@ impl Look<'_> {
             }
             _ => {}
         }
-        // A standby that returns from a role change lags until it has caught up.
-        match health.is_whole().and_then(|()| {
-            if lag_ms > limit_ms { Err(reason!(standby_lags, lag_ms)) } else { Ok(()) }
-        }) {
+        match self.has_recovered(health) {
             Ok(()) => lag.or(Some(Turn::End)),
             Err(why) => failed(reason!(not_recovered, why)).filter(|_| age_ms > WITHIN_MS),
         }

@@ -6,7 +6,7 @@ use super::health::Health;
 use crate::command::{Command, ServiceCommand};
 use crate::id::{InstanceName, Revision};
 use crate::reason;
-use crate::role::observe::{Observation, Run};
+use crate::role::observe::{Discarded, Observation, Run};
 use crate::state::recovery::MeasuredLoss;
 use crate::state::role::aftermath::{Aftermath, Closed};
 
@@ -14,9 +14,8 @@ use crate::state::role::aftermath::{Aftermath, Closed};
 pub(super) fn record(health: &Health<'_>, decision: &mut Decision) {
     let name = &health.spec.name;
     for instance in health.spec.instances.iter().map(|it| &it.name) {
-        let Some(discarded) = health.seen(instance).and_then(|it| it.discarded.clone()) else {
-            continue;
-        };
+        let rewound = health.seen(instance).and_then(|it| it.discarded.clone());
+        let Some(discarded) = rejoined_without_loss(health, instance).or(rewound) else { continue };
         let operation = operation_of(health, instance, discarded.timeline);
         let loss = MeasuredLoss { instance: instance.clone(), operation, discarded };
         if !health.view.state.measured_losses(name).iter().any(|it| it.is_same_rewind(&loss)) {
@@ -27,7 +26,31 @@ pub(super) fn record(health: &Health<'_>, decision: &mut Decision) {
     }
 }
 
-/// Ends a waived fence when the old primary reports, and a loss that a rewind has measured as none.
+/// A count of zero for the old primary of an open loss, if its WAL ended where the new primary's began.
+///
+/// Only the fork of the current primary is accepted. The log does not know which operation caused an older
+/// fork, and a primary's WAL also ends at the fork after every switchover.
+fn rejoined_without_loss(health: &Health<'_>, instance: &InstanceName) -> Option<Discarded> {
+    let (state, name) = (health.view.state, &health.spec.name);
+    let fork = health.seen(instance)?.ended_at_fork?;
+    health.role.promoted.filter(|it| it.timeline == fork.timeline)?;
+    let id = operation_of(health, instance, fork.timeline)?;
+    let open = state.aftermath(name).iter().find(|it| it.operation == id && it.loss.is_some())?;
+    let is_original = open.from.name() == Some(instance)
+        && open.disk.is_some()
+        && open.is_at_old_primary(health.role.instances.get(instance)?);
+    // If another instance had WAL beyond the fork, the old primary had it too, and has lost it since.
+    let is_disproved = state.measured_losses(name).iter().any(|it| it.operation == Some(id));
+    (is_original && !is_disproved).then(|| Discarded {
+        fork: fork.at,
+        timeline: fork.timeline,
+        count: 0,
+        is_partial: false,
+        kept_in: String::new(),
+    })
+}
+
+/// Ends a waived fence when the old primary reports, and a loss that was measured as none.
 pub(super) fn close(health: &Health<'_>, decision: &mut Decision) {
     let (state, name) = (health.view.state, &health.spec.name);
     for open in state.aftermath(name) {

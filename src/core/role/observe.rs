@@ -46,8 +46,11 @@ pub struct Observation {
     pub stopped_in_order: bool,
     /// How far its flushed WAL reaches, as far as it is known.
     pub position: Option<Position>,
-    /// Received and not yet replayed.
+    /// WAL that a standby has received and not yet replayed. Agents before release 0.4.0 add
+    /// `unreceived_bytes` to it, so their replay appears to be further behind than it is.
     pub replay_lag_bytes: u64,
+    /// WAL that the upstream has announced, and that has not arrived yet.
+    pub unreceived_bytes: u64,
     /// The walreceiver, if there is one.
     pub receiver: Option<Receiver>,
     /// The instances that stream from this one.
@@ -100,6 +103,8 @@ pub struct Observation {
     pub restorable: Option<Restorable>,
     /// What a recent rewind has discarded.
     pub discarded: Option<Discarded>,
+    /// Set if this former primary needed no rewind, because its WAL ended exactly at this fork.
+    pub ended_at_fork: Option<Fork>,
     /// Measurements for `regent doctor`.
     pub gauges: Gauges,
     /// The agent rests, and its next report is due after this long; 0: it does not rest.
@@ -110,6 +115,22 @@ pub struct Observation {
     pub source: Option<Box<SourceReport>>,
     /// The programs that run.
     pub versions: Versions,
+}
+
+impl Observation {
+    /// How far a standby's replay is behind its upstream, including WAL that has not arrived.
+    pub const fn total_lag_bytes(&self) -> u64 {
+        self.replay_lag_bytes.saturating_add(self.unreceived_bytes)
+    }
+}
+
+/// The point at which a promotion started a new timeline.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Fork {
+    /// The end of the parent timeline.
+    pub at: Lsn,
+    /// The new timeline.
+    pub timeline: u32,
 }
 
 /// Release and commit of the programs of an instance. Before release 0.3.0 they name none.

@@ -144,7 +144,7 @@ impl Judge {
 /// missing for certain.
 fn lag(seen: &Observation, head: Option<Lsn>) -> u64 {
     let missing = head.zip(seen.position).map_or(0, |(head, own)| head.0.saturating_sub(own.end.0));
-    seen.replay_lag_bytes.max(missing)
+    seen.total_lag_bytes().max(missing)
 }
 
 fn look(seen: &Observation, lag: u64, counted: bool) -> Look {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use regent_core::role::observe::Discarded;
+use regent_core::role::observe::{Discarded, Fork};
 use regent_core::time::WallMs;
 
 use crate::engine::ServerProcess;
@@ -103,6 +103,9 @@ pub trait Rebuilds: Send + Sync {
 
     /// The transactions that a rewind has counted within this time, also one that has then failed.
     fn discarded(&self, within: Duration) -> Option<Discarded>;
+
+    /// The fork at which [`Self::compare`] last found the WAL of this former primary to end.
+    fn ended_at_fork(&self) -> Option<Fork>;
 
     /// Before a clone from a standby: lets `primary` begin a new WAL segment, if it still writes in the
     /// segment of its promotion (D16). A rewind and a clone from the primary do that by themselves.

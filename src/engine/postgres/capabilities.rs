@@ -7,7 +7,7 @@ use std::time::Duration;
 use regent_core::agent::outside::SourceHost;
 use regent_core::agent::retention::{Retention, Space};
 use regent_core::role::Position;
-use regent_core::role::observe::Discarded;
+use regent_core::role::observe::{Discarded, Fork};
 use regent_core::spec::Check;
 use tokio::time::Instant;
 
@@ -162,6 +162,10 @@ impl Rebuilds for Postgres {
     fn discarded(&self, within: Duration) -> Option<Discarded> {
         let last = self.discarded.lock();
         last.as_ref().filter(|(_, at)| at.elapsed() < within).map(|(it, _)| it.clone())
+    }
+
+    fn ended_at_fork(&self) -> Option<Fork> {
+        *self.ended_at_fork.lock()
     }
 
     async fn clone_by(

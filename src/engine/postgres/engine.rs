@@ -426,7 +426,7 @@ impl Postgres {
 
     /// See [`crate::Rebuilds::compare`].
     pub async fn compare(&self, source: &SourceLine) -> Result<Relation, DiskError> {
-        pg_rewind::compare(&self.options, self.programs(), source).await
+        pg_rewind::compare(self, source).await
     }
 
     /// See [`crate::Rebuilds::needs_rewind`].

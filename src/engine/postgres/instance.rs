@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use regent_core::role::Lsn;
-use regent_core::role::observe::Discarded;
+use regent_core::role::observe::{Discarded, Fork};
 use regent_core::time::WallMs;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::Instant;
@@ -55,6 +55,8 @@ pub struct Postgres {
     pub(crate) told_names: Mutex<Option<ReloadedFiles>>,
     /// What the last rewind has counted, and when.
     pub(crate) discarded: parking_lot::Mutex<Option<(Discarded, Instant)>>,
+    /// See [`crate::Rebuilds::ended_at_fork`].
+    pub(crate) ended_at_fork: parking_lot::Mutex<Option<Fork>>,
     pub(crate) setbacks: parking_lot::Mutex<Setbacks>,
     /// The newest commit in the archived segments before gaps, by system and file name.
     pub(super) last_commits: Mutex<BTreeMap<(u64, String), Option<WallMs>>>,
@@ -91,6 +93,7 @@ impl Postgres {
             installed: parking_lot::Mutex::default(),
             told_names: Mutex::default(),
             discarded: parking_lot::Mutex::default(),
+            ended_at_fork: parking_lot::Mutex::default(),
             setbacks: parking_lot::Mutex::default(),
             last_commits: Mutex::default(),
         })

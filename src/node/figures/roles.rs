@@ -71,7 +71,7 @@ pub(super) fn fill(metrics: &Metrics, context: &NodeContext, state: &State) {
             for held in fact.filter(|_| heard).iter().flat_map(|it| &it.observation.conditions) {
                 conditions.add(held.kind.as_str(), true);
             }
-            lag = lag.max(fact.map_or(0, |fact| fact.observation.replay_lag_bytes));
+            lag = lag.max(fact.map_or(0, |fact| fact.observation.total_lag_bytes()));
         }
     }
     let asking: BTreeSet<_> =

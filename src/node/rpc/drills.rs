@@ -5,6 +5,7 @@ use std::sync::Arc;
 use regent_core::authz::Verb;
 use regent_core::calendar::{DAY_MS, Span};
 use regent_core::command::{ClusterCommand, Command, DrillCommand};
+use regent_core::decide::drills;
 use regent_core::id::{Nonce, Revision};
 use regent_core::spec::ServiceSpec;
 use regent_core::state::State;
@@ -196,7 +197,17 @@ impl DrillService for DrillHandler {
         request: Request<v1::ShowDrillRequest>,
     ) -> Answer<v1::DrillResponse> {
         let caller = self.context.admit_role(&request, Verb::OperationsRead, "drills")?;
-        let answer = self.show(Revision(request.get_ref().id), caller.until).await?;
+        let (id, explains) = (Revision(request.get_ref().id), request.get_ref().explains);
+        // Only the leader has the reports of the agents.
+        if explains && !self.context.leadership.is_here() {
+            return Err(status::not_leader(self.context.leadership.now(), RETRY_AFTER));
+        }
+        let mut answer = self.show(id, caller.until).await?;
+        if let Some(drill) = answer.get_mut().drill.as_mut().filter(|_| explains) {
+            let term = self.context.leadership.status().term;
+            let why = self.context.with_view(term, |view| drills::waiting_for(view, id));
+            drill.waiting_for = why.map(|why| why.to_string()).unwrap_or_default();
+        }
         let plan = answer.get_ref().drill.as_ref().and_then(|drill| drill.plan.as_ref());
         let service = Resource::Service(plan.map_or("", |plan| &plan.service));
         self.context.within_binding(&caller.principal, Verb::OperationsRead, service)?;

@@ -184,8 +184,12 @@ async fn every_family_of_a_cluster_in_use_has_moved() {
     let of_agent = Session::open(&agent, SessionOptions::default()).await.unwrap();
     let attached = accepted(&agent, of_agent.id()).await;
     let full = Condition { kind: ConditionKind::DiskFull, since_ms: 0, detail: String::new() };
-    let behind =
-        Observation { replay_lag_bytes: 7, conditions: vec![full], ..Observation::default() };
+    let behind = Observation {
+        replay_lag_bytes: 3,
+        unreceived_bytes: 4,
+        conditions: vec![full],
+        ..Observation::default()
+    };
     attached.sender.observe(behind.clone()).unwrap();
 
     declare_a_pair(&operator).await;

@@ -249,6 +249,7 @@ pub fn drill_out(id: Revision, row: &Drill) -> v1::Drill {
         started_revision: row.home.as_ref().map_or(0, |(_, at)| at.0),
         ended_revision: end.map_or(0, |end| end.revision.0),
         approval_ms: row.approval_ms,
+        waiting_for: String::new(),
         hash: named(end.map(|_| row.hash())),
     }
 }

@@ -6,7 +6,7 @@ use regent_core::limits::{MAX_INSTANCES, MAX_TEXT_BYTES};
 use regent_core::role::Lsn;
 use regent_core::role::condition::{Condition, ConditionKind, MAX_CONDITIONS, MAX_DETAIL_BYTES};
 use regent_core::role::observe::{
-    Canary, Discarded, Gauges, Guarded, MAX_RESTORE_WINDOWS, Observation, Probe, Receiver,
+    Canary, Discarded, Fork, Gauges, Guarded, MAX_RESTORE_WINDOWS, Observation, Probe, Receiver,
     Restorable, Run, Sender, Sight, Versions, WithoutAgent,
 };
 use regent_core::role::outside::SourceReport;
@@ -74,7 +74,9 @@ pub fn observation_out(seen: &Observation) -> v1::Observation {
         run: run.into(),
         stopped_in_order: seen.stopped_in_order,
         position: seen.position.as_ref().map(position_out),
-        replay_lag_bytes: seen.replay_lag_bytes,
+        // Coordinators of older releases route reads by this field, so it stays the total.
+        replay_lag_bytes: seen.total_lag_bytes(),
+        unreceived_bytes: seen.unreceived_bytes,
         receiver: seen.receiver.as_ref().map(|receiver| v1::Receiver {
             from: receiver.from.as_ref().map(ToString::to_string).unwrap_or_default(),
             streams: receiver.streams,
@@ -114,6 +116,7 @@ pub fn observation_out(seen: &Observation) -> v1::Observation {
         may_have_clients: seen.may_have_clients,
         restorable: seen.restorable.as_ref().map(restorable_out),
         discarded: seen.discarded.as_ref().map(discarded_out),
+        ended_at_fork: seen.ended_at_fork.map(|it| v1::Fork { at: it.at.0, timeline: it.timeline }),
         rest_ms: seen.rest_ms,
         commit_us: seen.gauges.commit_us,
         least_free_bytes: seen.gauges.least_free_bytes,
@@ -124,6 +127,11 @@ pub fn observation_out(seen: &Observation) -> v1::Observation {
         bundle: seen.gauges.bundle,
         source: seen.source.as_deref().map(source_out),
     }
+}
+
+/// The WAL that a standby has received and not replayed.
+pub const fn backlog_bytes(seen: &v1::Observation) -> u64 {
+    seen.replay_lag_bytes.saturating_sub(seen.unreceived_bytes)
 }
 
 fn source_out(it: &SourceReport) -> v1::SourceReport {
@@ -265,7 +273,8 @@ pub fn observation_in(seen: v1::Observation) -> Result<Observation, Invalid> {
         run,
         stopped_in_order: seen.stopped_in_order,
         position: seen.position.map(position_in),
-        replay_lag_bytes: seen.replay_lag_bytes,
+        replay_lag_bytes: backlog_bytes(&seen),
+        unreceived_bytes: seen.unreceived_bytes.min(seen.replay_lag_bytes),
         receiver: seen.receiver.map(receiver_in).transpose()?,
         senders: seen.senders.into_iter().map(sender_in).collect::<Result<_, _>>()?,
         probe: probe_in(seen.probe)?,
@@ -303,6 +312,7 @@ pub fn observation_in(seen: v1::Observation) -> Result<Observation, Invalid> {
         may_have_clients: seen.may_have_clients,
         restorable: seen.restorable.map(restorable_in),
         discarded: seen.discarded.map(discarded_in).transpose()?,
+        ended_at_fork: seen.ended_at_fork.map(|it| Fork { at: Lsn(it.at), timeline: it.timeline }),
         rest_ms: seen.rest_ms,
         gauges: Gauges {
             commit_us: seen.commit_us,

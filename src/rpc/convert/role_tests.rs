@@ -178,7 +178,12 @@ fn observation() -> impl Strategy<Value = Observation> {
         doing: texts.0,
         problem: texts.1,
         tampered: texts.2,
-        replay_lag_bytes: texts.3[0],
+        replay_lag_bytes: texts.3[0] / 2,
+        unreceived_bytes: texts.3[1] / 2,
+        ended_at_fork: (texts.3[0] % 3 == 2).then_some(regent_core::role::observe::Fork {
+            at: regent_core::role::Lsn(7),
+            timeline: 2,
+        }),
         disk_free_bytes: texts.3[1],
         guard: Guarded {
             slowest_fence_ms: texts.3[2],

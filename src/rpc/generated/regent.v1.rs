@@ -2494,8 +2494,12 @@ pub struct Observation {
     pub run: i32,
     #[prost(message, optional, tag = "2")]
     pub position: ::core::option::Option<Position>,
+    /// The upstream's WAL that a standby has not replayed, including `unreceived_bytes`.
     #[prost(uint64, tag = "3")]
     pub replay_lag_bytes: u64,
+    /// The part of `replay_lag_bytes` that has not arrived yet. Agents before release 0.4.0 send 0.
+    #[prost(uint64, tag = "45")]
+    pub unreceived_bytes: u64,
     #[prost(message, optional, tag = "4")]
     pub receiver: ::core::option::Option<Receiver>,
     #[prost(message, repeated, tag = "5")]
@@ -2576,6 +2580,9 @@ pub struct Observation {
     /// Not set: the instance was not rewound lately.
     #[prost(message, optional, tag = "31")]
     pub discarded: ::core::option::Option<Discarded>,
+    /// Set if this former primary needed no rewind, because its WAL ended exactly at this fork.
+    #[prost(message, optional, tag = "46")]
+    pub ended_at_fork: ::core::option::Option<Fork>,
     /// How long the newest test commit took. Absent: it failed, or the agent does not say.
     #[prost(uint64, optional, tag = "32")]
     pub commit_us: ::core::option::Option<u64>,
@@ -2745,6 +2752,16 @@ pub struct SourceReport {
     /// True: the agent knows that the source has not run again since the copy's stream ended.
     #[prost(bool, tag = "11")]
     pub stayed_down: bool,
+}
+/// The point at which a promotion started a new timeline.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Fork {
+    /// The LSN at which the parent timeline ends.
+    #[prost(uint64, tag = "1")]
+    pub at: u64,
+    /// The new timeline.
+    #[prost(uint32, tag = "2")]
+    pub timeline: u32,
 }
 /// The transactions that a rewind discards, whether or not their commits were acknowledged.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -9213,6 +9230,9 @@ pub struct Drill {
     /// The time in which its approval requests have waited. Not set: it had none.
     #[prost(uint64, optional, tag = "17")]
     pub approval_ms: ::core::option::Option<u64>,
+    /// What the drill is waiting for. Only an answer to `ShowDrill` with `explains` sets it.
+    #[prost(string, tag = "18")]
+    pub waiting_for: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `Drill`.
 pub mod drill {
@@ -9272,6 +9292,9 @@ pub struct AbortDrillRequest {
 pub struct ShowDrillRequest {
     #[prost(uint64, tag = "1")]
     pub id: u64,
+    /// True: the answer sets `waiting_for`. Only the leader answers such a request.
+    #[prost(bool, tag = "2")]
+    pub explains: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DrillResponse {

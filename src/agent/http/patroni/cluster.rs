@@ -10,6 +10,7 @@ use regent_core::role::condition::ConditionKind;
 use regent_core::time::WallMs;
 use regent_rpc::client::Client;
 use regent_rpc::convert::common::Freshness;
+use regent_rpc::convert::observe::backlog_bytes;
 use regent_rpc::convert::words::WindowKind;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::observation::Run;
@@ -181,7 +182,7 @@ fn add_report(shown: &mut Value, one: &Member, report: Option<&v1::Observation>,
         // As in Patroni, `lag` counts the WAL that has not arrived, by two reports of different ages.
         let unreceived = leader_end.saturating_sub(at.end);
         (shown["lag"], shown["receive_lag"]) = (unreceived.into(), unreceived.into());
-        shown["replay_lag"] = unreceived.saturating_add(report.replay_lag_bytes).into();
+        shown["replay_lag"] = unreceived.saturating_add(backlog_bytes(report)).into();
         shown["lsn"] = Lsn(at.end).to_string().into();
     }
 }
@@ -195,6 +196,8 @@ mod tests {
         let observation = v1::Observation {
             run: run.into(),
             position: Some(v1::Position { end, timeline: 3, ..Default::default() }),
+            replay_lag_bytes: 500,
+            unreceived_bytes: 500,
             check: ":8008".into(),
             conditions: vec![v1::Condition {
                 kind: "restart_pending".into(),

@@ -6,6 +6,7 @@ mod restore;
 mod run;
 pub mod schedule;
 mod target;
+mod waits;
 
 use std::path::{Path, PathBuf};
 
@@ -95,9 +96,12 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
         }
         Verb::Show { id, page } => {
             let cluster = with_drills(context, "drill").await?;
-            let answer =
-                cluster.call("show the drill", method::SHOW_DRILL, &v1::ShowDrillRequest { id });
-            let drill = answer.await?.drill.unwrap_or_default();
+            let request = v1::ShowDrillRequest { id, explains: false };
+            let answer = cluster.call("show the drill", method::SHOW_DRILL, &request);
+            let mut drill = answer.await?.drill.unwrap_or_default();
+            if drill.ended_revision == 0 {
+                drill.waiting_for = waits::ask(&cluster, id).await;
+            }
             page.as_deref().map(check_writable).transpose()?;
             publish(context, &cluster, &drill, page.as_deref()).await?;
         }

@@ -219,8 +219,23 @@ pub async fn conduct(
     Ok(drill)
 }
 
-/// Reports the probe's figures, or only looks, until the drill is over.
+/// Follows the drill until it is over. A slow answer about its waits must not delay the probe's reports.
 async fn follow(
+    context: &Context,
+    cluster: &Cluster,
+    drill: v1::Drill,
+    probe: Option<(&Probe, &AtomicBool)>,
+    figures: Option<&(dyn Fn() -> (u64, Measured) + Sync)>,
+) -> Outcome<v1::Drill> {
+    let id = drill.id;
+    tokio::select! {
+        ended = follow_steps(context, cluster, drill, probe, figures) => ended,
+        () = super::waits::tell(context, cluster, id) => unreachable!("it never returns"),
+    }
+}
+
+/// Reports the probe's figures, or only looks, until the drill is over.
+async fn follow_steps(
     context: &Context,
     cluster: &Cluster,
     mut drill: v1::Drill,
@@ -233,7 +248,9 @@ async fn follow(
         let sent_ms = probe.map_or(0, |(probe, _)| probe.now_ms());
         let answer = cluster.ask("follow the drill", |channel| async move {
             let call = match figures.map(|figures| figures()) {
-                None => method::SHOW_DRILL.call(channel, &v1::ShowDrillRequest { id }),
+                None => {
+                    method::SHOW_DRILL.call(channel, &v1::ShowDrillRequest { id, explains: false })
+                }
                 Some((probe, measured)) => {
                     let measured = Some(measured_out(measured));
                     method::MEASURE_DRILL

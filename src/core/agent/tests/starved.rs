@@ -101,3 +101,13 @@ fn a_standby_that_still_replays_is_not_killed() {
 fn a_standby_far_from_its_primary_is_compared_too() {
     assert!(Standby::new().is_killed_within(35_000, Upstream::Far));
 }
+
+#[test]
+fn a_report_separates_wal_that_has_not_arrived_from_wal_that_is_not_replayed() {
+    let mut standby = Standby::new();
+    (standby.backlog_bytes, standby.local.head) = (301, Lsn(15_000));
+    let now = standby.look();
+    let seen = standby.local.observation(&LogView::default(), &Notebook::default(), now);
+    assert_eq!((seen.replay_lag_bytes, seen.unreceived_bytes), (300, 5_000));
+    assert_eq!(standby.local.lag_bytes(), 5_300);
+}

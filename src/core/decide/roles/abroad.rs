@@ -272,16 +272,43 @@ impl<'l> Look<'l> {
                 && self.is_reachable(&one.name)
                 && self.can_write(&one.name)
         };
+        // H8: before the fence, only a witness of the hard RPO has a known bound for its loss.
+        let witnesses = self.case(None).and_then(|case| case.hard_rpo()).map(|(_, names)| names);
+        let is_witness = |name: &InstanceName| witnesses.is_some_and(|names| names.contains(name));
         self.spec.instances.iter().filter(could).max_by_key(|one| {
             let rank = self.spec.policy.placement.rank(&one.locality.region);
+            let mut held = self.replayed(&one.name);
+            if is_witness(&one.name) {
+                let others = self.spec.instances.iter().filter(could).map(|it| &it.name);
+                let others = others.filter(|name| !is_witness(name));
+                held = held.max(self.replayed_behind(&one.name, others));
+            }
             (
                 !self.view.state.is_closed(&one.locality),
                 Reverse(rank),
-                self.replayed(&one.name).map(|at| (self.data_rank(&one.name, at), at.timeline)),
+                held.map(|at| (self.data_rank(&one.name, at), at.timeline)),
+                is_witness(&one.name),
                 one.priority,
                 Reverse(&one.name),
             )
         })
+    }
+
+    /// The furthest replay among `others` whose WAL `witness` has too, although its own replay may be slower.
+    /// A standby that streams from the witness is among them even if the witness's report is older.
+    fn replayed_behind<'n>(
+        &self,
+        witness: &InstanceName,
+        others: impl Iterator<Item = &'n InstanceName>,
+    ) -> Option<Position> {
+        let report = |name| self.view.facts.of(self.name, name).map(|it| &it.observation);
+        let received = report(witness)?.position?;
+        let covered = others.filter_map(|name| {
+            let (replayed, receiver) = (self.replayed(name)?, report(name)?.receiver.as_ref());
+            let is_relayed = receiver.is_some_and(|it| it.from.as_ref() == Some(witness));
+            (is_relayed || received.covers(&replayed)).then_some(replayed)
+        });
+        covered.max()
     }
 
     /// How far a standby has replayed. What it has only received can end inside a record, so its receipt

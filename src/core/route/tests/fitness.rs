@@ -168,3 +168,11 @@ fn a_stream_that_brings_nothing_for_long_is_none() {
     assert!(look(&mut judge, &silent, 2_000));
     assert!(!look(&mut judge, &silent, 4_000));
 }
+
+#[test]
+fn wal_that_the_upstream_has_only_announced_counts_as_lag() {
+    let mut judge = counted();
+    let behind = Observation { unreceived_bytes: 10 << 20, ..standby(10 << 20) };
+    look(&mut judge, &behind, 2_000);
+    assert!(!look(&mut judge, &behind, 4_000));
+}

@@ -10,12 +10,14 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use regent_core::role::Lsn;
-use regent_core::role::observe::Discarded;
+use regent_core::role::observe::{Discarded, Fork};
 use tokio::time::Instant;
 
 use super::{durable, marker, pg_control, start};
 use crate::error::{DiskError, RebuildError, SqlError};
-use crate::facts::{Cluster, GenerationId, HistoryFile, LostTransactions, Relation, SourceLine};
+use crate::facts::{
+    Cluster, ClusterState, GenerationId, HistoryFile, LostTransactions, Relation, SourceLine,
+};
 use crate::orders::Source;
 use crate::postgres::auth::ssl::TlsFiles;
 use crate::postgres::basebackup::{layout, origin, owned, paths, swap};
@@ -57,11 +59,8 @@ pub(crate) async fn parting(
 }
 
 /// How the directory relates to what a source writes.
-pub(crate) async fn compare(
-    options: &Options,
-    programs: &Programs,
-    source: &SourceLine,
-) -> Result<Relation, DiskError> {
+pub(crate) async fn compare(pg: &Postgres, source: &SourceLine) -> Result<Relation, DiskError> {
+    let (options, programs) = (&pg.options, pg.programs());
     let found = pg_control::read(&options.data_dir, programs).await?.system_identifier;
     let wanted = source.system_identifier;
     if found != wanted {
@@ -72,12 +71,39 @@ pub(crate) async fn compare(
     if parting.from.is_none_or(|from| from < parting.end) {
         return Ok(Relation::Diverged);
     }
+    if let Some(fork) = fork_at_end(&options.data_dir, &parting, &Line::parse(*timeline, text)) {
+        *pg.ended_at_fork.lock() = Some(fork);
+    }
     // A stream begins with the segment that the end lies in. An archive may have what is gone.
     let needed = pg_wal::segment_number(parting.end, parting.cluster.segment_bytes);
     if options.restore_command.is_none() && source.oldest_segment > needed {
         return Ok(Relation::WalGone { from: parting.end });
     }
     Ok(Relation::Follows)
+}
+
+/// The fork at which a former primary's WAL ends, which proves that it wrote nothing that `source` lacks.
+///
+/// A primary sends only WAL that it has flushed, so a directory whose WAL ends before the fork was rolled
+/// back, and proves nothing. Neither does a base backup, or a directory that has run as a standby since,
+/// because its WAL may have come from another instance.
+fn fork_at_end(dir: &Path, parting: &Parting, source: &Line) -> Option<Fork> {
+    let was_primary =
+        matches!(parting.cluster.state, ClusterState::InProduction | ClusterState::ShutDown)
+            && dir.join("backup_label").try_exists().is_ok_and(|exists| !exists);
+    let timeline = successor_at(source, parting.end)?;
+    let is_parent = source
+        .ancestors
+        .iter()
+        .any(|it| (it.timeline, it.end) == (parting.line.timeline, parting.end));
+    (was_primary && is_parent).then_some(Fork { at: parting.end, timeline })
+}
+
+/// The newest timeline of `source` that began at `at`.
+fn successor_at(source: &Line, at: Lsn) -> Option<u32> {
+    let successors = source.ancestors.iter().skip(1).map(|it| it.timeline).chain([source.timeline]);
+    let forks = source.ancestors.iter().zip(successors).filter(|(it, _)| it.end == at);
+    forks.map(|(_, successor)| successor).max()
 }
 
 /// Copies the WAL from `from` on into a directory of its own, up to the limit.
@@ -202,9 +228,7 @@ async fn run_in(pg: &Postgres, source: &Source, dir: &Path) -> Result<(), Rebuil
 
 /// Reports the count before the rewind changes a file, because an interrupted rewind cannot count again.
 fn announce(pg: &Postgres, lost: &LostTransactions, source: &Line) {
-    let successors = source.ancestors.iter().skip(1).map(|it| it.timeline).chain([source.timeline]);
-    let forks = source.ancestors.iter().zip(successors).filter(|(it, _)| it.end == lost.from);
-    let timeline = forks.map(|(_, successor)| successor).max().unwrap_or(0);
+    let timeline = successor_at(source, lost.from).unwrap_or(0);
     let kept_in = lost.kept_in.as_ref().map(|dir| dir.display().to_string()).unwrap_or_default();
     if lost.count > 0 {
         tracing::warn!(

@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use regent_core::role::Lsn;
-use regent_engine::{CommitError, Discovery, Engine, StartAs, SyncNames};
+use regent_core::role::observe::Fork;
+use regent_engine::{CommitError, Discovery, Engine, Rebuilds as _, Relation, StartAs, SyncNames};
 
 use crate::rig::{LONG, Rig, any, epoch};
 
@@ -190,4 +191,43 @@ async fn a_standby_that_another_program_runs_keeps_its_upstream_on_disk() {
     assert!(refused.contains("may still stream"), "{refused}");
     standby.crash();
     standby.pg.prepare_start(&detached).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_former_primary_whose_wal_ends_at_the_fork_proves_that_nothing_was_lost() {
+    let rig = Rig::new();
+    let mut old = rig.primary("a").await;
+    let (new, mut third) = tokio::join!(rig.standby("b", &old), rig.standby("c", &old));
+    let (data, snapshot) = (old.options.data_dir.clone(), rig.base.join("snapshot"));
+    old.stop();
+    let copied = std::process::Command::new("cp").arg("-a").args([&data, &snapshot]).status();
+    assert!(copied.unwrap().success());
+    old.start(&StartAs::Primary { names: SyncNames::Blocked }).await;
+    tokio::join!(old.streams_to("b"), old.streams_to("c"));
+    old.stop();
+    let end = old.pg.wal_end().await.unwrap().end;
+    new.until("at the end", |o| o.position.end >= end).await;
+    third.until("at the end", |o| o.position.end >= end).await;
+    third.stop();
+    new.pg.detach(&new.handle(), LONG).await.unwrap();
+    new.pg.recruit(&new.handle(), LONG).await.unwrap();
+    new.pg.promote(2, &new.handle(), LONG).await.unwrap();
+    let line = old.pg.source_line(&new.source(), LONG).await.unwrap();
+    let proof = async |node: &super::rig::Node| {
+        assert_ne!(node.pg.compare(&line).await.unwrap(), Relation::Diverged);
+        node.pg.ended_at_fork()
+    };
+    assert_eq!(proof(&third).await, None, "a standby");
+
+    let original = rig.base.join("original");
+    std::fs::rename(&data, &original).unwrap();
+    std::fs::rename(&snapshot, &data).unwrap();
+    assert_eq!(proof(&old).await, None, "a disk that was rolled back");
+    std::fs::rename(&data, &snapshot).unwrap();
+    std::fs::rename(&original, &data).unwrap();
+
+    std::fs::write(data.join("backup_label"), "").unwrap();
+    assert_eq!(proof(&old).await, None, "a base backup");
+    std::fs::remove_file(data.join("backup_label")).unwrap();
+    assert_eq!(proof(&old).await, Some(Fork { at: end, timeline: 2 }));
 }

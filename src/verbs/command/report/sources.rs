@@ -95,7 +95,7 @@ pub async fn read(cluster: &Cluster, service: Option<&str>, id: u64) -> Outcome<
         all.health = all.or_unread("health", or_empty(answer.await)).services.pop();
     }
     if all.operation.kind() == OperationKind::Drill {
-        let request = v1::ShowDrillRequest { id };
+        let request = v1::ShowDrillRequest { id, explains: false };
         let answer = cluster.call("read the drill's measurements", method::SHOW_DRILL, &request);
         all.drill = all.or_unread("drill", answer.await).drill;
     }

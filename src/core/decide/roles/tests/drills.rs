@@ -10,7 +10,7 @@ use super::regions::over_regions;
 use crate::authz::Principal;
 use crate::calendar::{Span, When};
 use crate::command::{Command, DrillCommand, RoleCommand, WorkCommand};
-use crate::decide::drills::Drills;
+use crate::decide::drills::{Drills, waiting_for};
 use crate::decide::outages::Outages;
 use crate::decide::roles::View;
 use crate::decide::schedule::Schedule;
@@ -379,4 +379,25 @@ fn a_restore_may_last_long_holds_no_other_drill_up_and_ends_with_its_runner() {
     site.probe = None;
     site.run(11_000);
     assert_eq!(site.newest().outcome.as_ref().unwrap().0, Outcome::Interrupted);
+}
+
+#[test]
+fn a_drill_names_the_standby_that_it_waits_for() {
+    let awaited = |site: &Site| {
+        let Bench { state, facts, now, .. } = &site.bench;
+        let (skew, wall) = (SkewVerdict::Agrees, WallMs(*now));
+        let view = View { state, facts, term: Some(site.term), skew, now: at(*now), wall };
+        waiting_for(&view, *state.drills().keys().last().unwrap()).map(|why| why.to_string())
+    };
+    let mut site = Site::new(spec(Mode::Quorum));
+    site.ask(plan(&[AWAY]), false);
+    while site.bench.holder() == "a" {
+        site.run(TICK);
+    }
+    site.bench.cut(&["a"], true, 0);
+    site.run(20_000);
+    assert_eq!(awaited(&site).as_deref(), Some("a does not report"));
+    site.bench.cut(&["a"], false, 0);
+    site.ends(Outcome::Passed, "", "a");
+    assert_eq!(awaited(&site), None);
 }

@@ -15,7 +15,7 @@ use crate::decide::summary::{Code, ServiceSummary, Severity};
 use crate::lease::skew::SkewVerdict;
 use crate::reply::Reply;
 use crate::role::condition::{Condition, ConditionKind};
-use crate::role::observe::{Discarded, Probe};
+use crate::role::observe::{Discarded, Fork, Probe};
 use crate::role::{FenceKind, Loss, Lsn, Proof};
 use crate::spec::{Mode, SyncScope};
 use crate::state::role::aftermath::{Aftermath, Closed};
@@ -155,6 +155,32 @@ fn a_loss_is_ruled_out_only_by_a_complete_count_on_the_old_primary() {
         let state = &site.bench.state;
         let is_open = state.aftermath(&service()).iter().any(|it| it.loss.is_some());
         assert_eq!((state.measured_losses(&service()).len(), is_open), (1, stays), "{who}");
+    }
+}
+
+#[test]
+fn a_rejoin_without_a_rewind_rules_out_a_loss_only_on_the_original_disk_and_at_this_fork() {
+    for (who, is_older_fork, is_copy, stays) in [
+        ("a", false, false, false),
+        ("a", true, false, true),
+        ("a", false, true, true),
+        ("c", false, false, true),
+    ] {
+        let mut site = after_a_waiver();
+        if is_copy {
+            site.bench.start("a", 11);
+        }
+        site.bench.cut(&["a"], false, 3_000);
+        let timeline = site.bench.role().promoted.unwrap().timeline - u32::from(is_older_fork);
+        site.bench.says(who, |seen| seen.ended_at_fork = Some(Fork { at: Lsn(100), timeline }));
+        site.run(1_000);
+        let state = &site.bench.state;
+        let is_open = state.aftermath(&service()).iter().any(|it| it.loss.is_some());
+        assert_eq!(
+            (state.measured_losses(&service()).is_empty(), is_open),
+            (stays, stays),
+            "{who}"
+        );
     }
 }
 

@@ -5,8 +5,9 @@ use super::bench::*;
 use crate::authz::Principal;
 use crate::command::{Command, Lapsed, RoleCommand, SessionCommand};
 use crate::id::Nonce;
+use crate::role::observe::Receiver;
 use crate::role::{HoldPromise, OutProof, Promises, RpoPromise};
-use crate::spec::{CoordinatorLoss, LossBound, Mode, OnRpo, Policy};
+use crate::spec::{CoordinatorLoss, LossBound, Mode, OnRpo, Policy, SyncScope};
 use crate::state::role::judge::Case;
 use crate::state::role::question::Say;
 
@@ -168,4 +169,30 @@ pub fn states() -> [(&'static str, crate::state::State); 2] {
         lifted.tick();
     }
     [("ended-hold", held.state), ("lifted-rpo", lifted.state)]
+}
+
+#[test]
+fn the_request_proposes_the_witness_even_if_its_downstream_standby_has_replayed_more() {
+    for (backlog_bytes, is_relayed) in [(0, false), (50, false), (50, true)] {
+        let mut spec = spec(Mode::Quorum);
+        for one in &mut spec.instances {
+            one.locality.region = if one.name.as_str() == "a" { "eu" } else { "us" }.to_owned();
+        }
+        spec.policy.placement.sync_scope = SyncScope::Region;
+        blocking(&mut spec.policy);
+        let mut bench = Bench::established(spec);
+        bench.promises.rpo = Some(RpoPromise { ms: 5_000, witnesses: [name("c")].into() });
+        bench.run(500);
+        bench.cut(&["a"], true, 0);
+        for _ in 0..10_000 / TICK {
+            bench.now += TICK;
+            ["b", "c"].into_iter().for_each(|who| bench.report(who));
+            let relay = Receiver { from: Some(name("c")), streams: true, silent_ms: 0 };
+            bench.says("b", |seen| seen.receiver = is_relayed.then_some(relay));
+            bench.says("c", |seen| seen.replay_lag_bytes = backlog_bytes);
+            bench.decide_and_apply();
+        }
+        assert_eq!(bench.asked().candidate.as_str(), "c");
+        assert!(bench.asked().question.to_string().contains("a witness of its hard RPO"));
+    }
 }

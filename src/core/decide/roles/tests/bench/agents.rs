@@ -302,7 +302,7 @@ impl Bench {
     }
 
     /// What an agent reports, every 200 ms.
-    pub(super) fn report(&mut self, who: &str) {
+    pub fn report(&mut self, who: &str) {
         let sim = &self.agents[who];
         if sim.cut || !self.now.is_multiple_of(200) {
             return;
