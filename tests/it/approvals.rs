@@ -238,7 +238,9 @@ fn suggested(cluster: &Cluster, words: &[&str]) -> Option<String> {
 async fn after_a_denial_the_suggested_commands_lead_to_a_new_primary() {
     let cluster = Cluster::up("denial", 1).await;
     let file = cluster.scratch.path().join("orders.toml").display().to_string();
-    std::fs::write(&file, DECLARATION.split_once("approvals = ").unwrap().0).unwrap();
+    let (without_approvers, _) = DECLARATION.split_once("approvals = ").unwrap();
+    let rules = "approvals = { explicit_fence_waiver = true }";
+    std::fs::write(&file, [without_approvers, rules].concat()).unwrap();
     cluster.json(&["services", "apply", "-f", &file]);
     let (shared, mut tasks) = (Shared::new(), JoinSet::new());
     let instances = start(&cluster, &shared, &mut tasks).await;

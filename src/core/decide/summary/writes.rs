@@ -348,8 +348,8 @@ impl Evidence<'_> {
         sights.any(|it| it.instance == *primary && it.has_failed())
     }
 
-    /// One dead host is not a dead region. A refused connection suggests a live host, but it does not prove that
-    /// the server has stopped, because a firewall may have sent it.
+    /// One dead host is not a dead region. A refused connection suggests a live host, but it does not
+    /// prove that the server has stopped, because a firewall may have sent it.
     fn silence_of(&self, holder: &InstanceSpec) -> Reason {
         let (primary, region) = (&holder.name, &holder.locality.region);
         let there = self.spec.instances.iter().filter(|it| it.locality.region == *region);
