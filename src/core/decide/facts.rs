@@ -50,6 +50,8 @@ struct Known {
     former_positions: BTreeMap<InstanceName, Position>,
     /// The highest position that each instance has reported, and when it last rose.
     advances: BTreeMap<InstanceName, (Position, Option<Reading>)>,
+    /// When this leader got the first report of any instance.
+    first_heard: Option<Reading>,
     /// The count of [`Facts::news`] at its last news.
     news: u64,
 }
@@ -184,6 +186,7 @@ impl Facts {
     ) {
         let heard = now.minus(age);
         let known = self.rows.entry(service.clone()).or_default();
+        known.first_heard.get_or_insert(now);
         known.advance_standbys(instance, &observation);
         if known.instances.get(instance).is_none_or(|fact| fact.heard.since(heard) == Micros(0)) {
             known.note_commits(instance, &observation);
@@ -273,6 +276,18 @@ impl Facts {
     /// What is known of each instance of a service.
     pub(super) fn all_of(&self, service: &ServiceName) -> impl Iterator<Item = &Fact> {
         self.rows.get(service).into_iter().flat_map(|known| known.instances.values())
+    }
+
+    /// For how long an agent has not reported, while this leader could have heard it.
+    pub fn silent_for(
+        &self,
+        service: &ServiceName,
+        instance: &InstanceName,
+        now: Reading,
+    ) -> Micros {
+        let heard = self.of(service, instance).map(|fact| fact.heard);
+        let since = heard.or_else(|| self.rows.get(service)?.first_heard);
+        since.map_or(Micros(0), |since| now.since(since))
     }
 
     /// What is known of one instance.

@@ -2616,7 +2616,7 @@ pub struct Observation {
     #[prost(string, tag = "43")]
     pub fencer_version: ::prost::alloc::string::String,
     /// When the agent's own certificate expires, in Unix milliseconds. Absent: a release before 0.4.0.
-    #[prost(uint64, optional, tag = "45")]
+    #[prost(uint64, optional, tag = "47")]
     pub certificate_end_ms: ::core::option::Option<u64>,
 }
 /// Nested message and enum types in `Observation`.

@@ -306,7 +306,7 @@ impl World {
         (server.sessions, server.readers) = (Vec::new(), Vec::new());
         let run = server.run;
         self.give_up(i, |_| true);
-        let slow = self.random.chance(60);
+        let slow = self.random.chance(60) && self.plan.has_hiccups;
         let wait = self.random.between(5 * MS, if slow { 6 * SECOND } else { 60 * MS });
         self.later(wait, Place::Server(i, run), move |world| world.shut_down_record(i));
         self.later(wait + 60 * MS, place, move |world| {

@@ -53,6 +53,8 @@ pub struct Plan {
     /// How much longer a step takes that stops the server. If the fencer's news of that stop comes after the
     /// step, the agent forgets that the stop was in order, and does not resign.
     pub after_stop: Time,
+    /// Some checkpoints and clean shutdowns take seconds, and so does a request that an election has lost.
+    pub has_hiccups: bool,
     /// The timeout of the fence hook; `None`: the nodes have no such hook.
     pub hook_ms: Option<u64>,
     /// What happens to each primary, in the profile `proofs`.
@@ -126,6 +128,7 @@ impl Plan {
             hold_limit_ms: 0,
             scope: SyncScope::Everywhere,
             after_stop: 0,
+            has_hiccups: true,
             hook_ms: None,
             aim: None,
             guarded: options.profile == Profile::Cutovers && random.chance(300),

@@ -24,7 +24,7 @@ use regent_test_support::for_each_seed;
 
 use super::foresight::newest_world;
 use super::net::End;
-use super::plan::{instance_name, service_name};
+use super::plan::{index_of, instance_name, service_name};
 use super::world::{Place, World};
 use super::{Options, Profile};
 use crate::agents::machine::{MS, SECOND, Time};
@@ -57,6 +57,7 @@ struct Trial {
     forecast: Forecast,
     /// The stop check has allowed the event without any cost.
     is_called_safe: bool,
+    is_shutdown: bool,
     before: (Epoch, InstanceName),
     had_copy: bool,
     caused_at: Time,
@@ -81,12 +82,12 @@ impl World {
         self.person(&Command::Spec(SpecCommand::Put { spec, expect: Expect::Any, settings: None }));
     }
 
-    /// Begins up to two lasting faults, and returns their names.
-    fn begin_faults(&mut self) -> String {
+    /// Begins a lasting fault of a standby, and describes it.
+    fn begin_fault(&mut self) -> String {
         let (primary, last) =
             (self.holder().expect("the service has begun"), self.plan.instances - 1);
         let standby = self.other_than(primary);
-        let mut story = match self.beside.below(10) {
+        match self.beside.below(10) {
             0 => {
                 self.power_off(standby);
                 format!("{standby} is off")
@@ -111,13 +112,14 @@ impl World {
                 format!("the delayed standby {last} has restarted")
             }
             _ => "all instances run".to_owned(),
-        };
+        }
+    }
+
+    fn maybe_stop_coordinator(&mut self) {
         if self.beside.chance(350) {
             let node = self.beside.index(self.coord.nodes.len());
             self.node_dies(node, FOREVER);
-            story += &format!(", coordinator {node} is down");
         }
-        story
     }
 
     fn other_than(&mut self, primary: usize) -> usize {
@@ -149,7 +151,9 @@ impl World {
         match self.beside.below(16) {
             0 | 1 => Event::Kill(one.name.clone()),
             2 => Event::Crash(one.name.clone()),
-            3..6 if spec.instances[standby].priority > 0 => Event::Switchover(instance_name(standby)),
+            3..6 if spec.instances[standby].priority > 0 => {
+                Event::Switchover(instance_name(standby))
+            }
             6 => Event::Down(Area { region, zone: one.locality.zone.clone() }),
             7 | 8 if self.plan.far > 0 => Event::Down(Area { region, zone: String::new() }),
             9..13 => Event::Shutdown(host),
@@ -173,8 +177,9 @@ impl World {
         };
         let (forecast, is_safe) = mutant::with(omitted, ask);
         let policy = &state.services()[&service_name()].spec.policy;
+        let absent = voters.iter().filter(|it| !it.is_current).count();
         let story = format!(
-            "{:?}, {} instances, {} far, hard RPO {}, {:?}; {faults}; primary {primary}; {events:?}",
+            "{:?}, {} instances, {} far, hard RPO {}, {:?}; {faults}; coordinators down: {absent}; primary {primary}; {events:?}",
             self.plan.mode,
             self.plan.instances,
             self.plan.far,
@@ -187,6 +192,7 @@ impl World {
             // A service that is down already cannot be harmed.
             is_called_safe: is_safe && self.now < coord.summary.committed_at + SECOND,
             before: (coord.role().expect("it has a holder").epoch, instance_name(primary)),
+            is_shutdown: matches!(events[0], Event::Shutdown(_)),
             had_copy: self.has_copy(true),
             caused_at: self.now,
             longest_pause: 0,
@@ -199,6 +205,10 @@ impl World {
     fn make_happen(&mut self, event: &Event, voters: &[Voter]) {
         for voter in voters.iter().filter(|it| event.stops_coordinator(&it.place)) {
             self.node_dies(voter.node.0 as usize, FOREVER);
+            // A coordinator that stops cleanly hands its leadership over.
+            if voter.leads && matches!(event, Event::Shutdown(_)) {
+                self.elect();
+            }
         }
         for (i, one) in
             self.plan.spec().instances.iter().enumerate().filter(|(_, one)| event.hits(one))
@@ -256,12 +266,18 @@ impl World {
         let (said, pause_ms) = (&trial.forecast, trial.longest_pause / MS);
         let is_expected =
             real.candidate.as_ref().is_some_and(|it| said.primaries().any(|one| one == it));
+        // A switchover without a named candidate may choose any standby, which then fetches all WAL.
+        let is_expected = is_expected || trial.is_shutdown && said.is_switchover;
         let loses_more = match (real.loss.ms, said.loss.ms) {
             (_, None) => false,
             (None, Some(_)) => true,
             (Some(real), Some(0)) => real > 0,
             (Some(real), Some(said)) => real > said + LOSS_DIFFERS_MS,
         };
+        // The ceiling of a request is that of its candidate before it has fetched the WAL that it lacks.
+        let old = End::Instance(index_of(&trial.before.1));
+        let asks_before_fetch = real.fate == Fate::Asks
+            && real.primaries().any(|it| !self.net.joins(old, End::Instance(index_of(it))));
         Some(match said.pause_ms {
             _ if trial.is_called_safe && trial.longest_pause > SAFE_PAUSE => {
                 format!("the stop was called safe, and writes paused for {pause_ms} ms")
@@ -279,7 +295,7 @@ impl World {
             None if said.fate == Fate::Asks && real.fate == Fate::Stuck => {
                 "no approval was requested".to_owned()
             }
-            _ if said.fate == real.fate && loses_more => {
+            _ if said.fate == real.fate && loses_more && !asks_before_fetch => {
                 format!("the loss bound is {:?} ms", real.loss.ms)
             }
             _ => return None,
@@ -294,12 +310,15 @@ fn trial(seed: u64, omitted: Option<Mutant>) -> Judgement {
     // Some seeds draw an older feature level, so each case has several.
     let mut worlds = (seed * 100..).filter_map(|seed| newest_world(seed, &options));
     let mut world = worlds.next().expect("most seeds have the newest level");
-    (world.plan.between, world.plan.answers, world.plan.after_stop) = (0, 0, 2 * MS);
+    (world.plan.between, world.plan.answers) = (0, 0);
+    // A shutdown that hangs is a second fault, which no forecast can know.
+    (world.plan.after_stop, world.plan.has_hiccups) = (10 * MS, false);
     world.plan.weights = Profile::Quiet.weights(&mut world.beside);
     let (result, heard) = channel();
-    world.later(5 * SECOND, Place::World, World::vary_policy);
-    world.later(6 * SECOND, Place::World, move |world| {
-        let faults = world.begin_faults();
+    world.later(3 * SECOND, Place::World, World::maybe_stop_coordinator);
+    world.later(6 * SECOND, Place::World, World::vary_policy);
+    world.later(7 * SECOND, Place::World, move |world| {
+        let faults = world.begin_fault();
         world.later(9 * SECOND, Place::World, move |world| world.predict(&faults, omitted, result));
     });
     assert_eq!(world.run().violations, [""; 0], "case {seed}");

@@ -26,7 +26,7 @@ impl World {
         // No proof rests on the end of this checkpoint, so some agents report it at once.
         let wait = match self.random.below(100) {
             0..5 => 0,
-            5..15 => self.random.between(SECOND, 8 * SECOND),
+            5..15 if self.plan.has_hiccups => self.random.between(SECOND, 8 * SECOND),
             _ => self.random.between(5 * MS, 300 * MS),
         };
         let (run, place) = (self.run_of(i), self.agent_place(i));

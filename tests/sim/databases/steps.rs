@@ -178,7 +178,7 @@ impl World {
         if !self.asks(at) {
             return;
         }
-        let slow = self.random.chance(50) && !self.is_clean(at.i);
+        let slow = self.random.chance(50) && !self.is_clean(at.i) && self.plan.has_hiccups;
         let wait = self.random.between(MS, if slow { 5 * SECOND } else { 40 * MS });
         self.then(at, wait, move |world| {
             if !world.answers(End::Instance(at.i), at.i) {

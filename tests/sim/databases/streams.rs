@@ -218,7 +218,8 @@ impl World {
             }),
         );
         // What the log does not answer in time is refused as not known.
-        self.later(5_000 * MS, Place::World, move |world| {
+        let patience = if self.plan.has_hiccups { 5_000 * MS } else { 500 * MS };
+        self.later(patience, Place::World, move |world| {
             let stuck = world.coord.streams.open.get(&id).is_some_and(|it| it.under_way);
             if stuck {
                 world.break_stream(id);

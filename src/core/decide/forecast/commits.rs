@@ -119,7 +119,7 @@ impl Survivors<'_> {
     pub fn standbys_of<'p>(&'p self, primary: &'p InstanceName, reconnects: bool) -> Standbys<'p> {
         let names = self.health.spec.instances.iter().map(|one| &one.name);
         let readiness = names.filter(|name| *name != primary).map(|name| match reconnects {
-            true => (name, self.reconnected(name)),
+            true => (name, self.reconnected(name, primary)),
             false => (name, self.unmoved(name)),
         });
         Standbys { health: self.health, primary, reconnects, readiness: readiness.collect() }
@@ -144,10 +144,11 @@ impl Survivors<'_> {
         if let Some(unfit) = self.unfit(name, true) {
             return unfit;
         }
+        let crashes = self.events.contains(&Event::Crash(name.clone()));
         match health.relay_of(name) {
-            _ if self.events.contains(&Event::Crash(name.clone())) => {
-                self.after_replay(name, REJOIN_MS)
-            }
+            // Only its agent restarts a server.
+            _ if crashes && health.seen(name).is_none() => Readiness::Absent,
+            _ if crashes => self.after_replay(name, REJOIN_MS),
             // A standby returns to the primary when its relay has been silent for that long.
             Some(relay) if self.is_stopped(relay) => self.after_replay(name, SILENT_MS),
             Some(_) => Readiness::Relayed,
@@ -156,13 +157,15 @@ impl Survivors<'_> {
     }
 
     /// An instance that must open a new stream.
-    fn reconnected(&self, name: &InstanceName) -> Readiness {
+    fn reconnected(&self, name: &InstanceName, upstream: &InstanceName) -> Readiness {
         let health = &self.health;
         let Some(seen) = health.seen(name) else { return self.missing(name) };
         if name == health.primary {
             let kinds = [ConditionKind::StartsFail, ConditionKind::DiskFull];
             let can_start = kinds.iter().all(|kind| seen.condition(*kind).is_none());
-            return match can_start && !self.is_stopped(name) {
+            // The network between the two may be the reason why one does not stream from the other now.
+            let is_cut_off = seen.run == Run::Primary && !health.streams(upstream);
+            return match can_start && !is_cut_off && !self.is_stopped(name) {
                 true => Readiness::After { ms: REJOIN_MS, replay_ms: 0 },
                 false => self.missing(name),
             };

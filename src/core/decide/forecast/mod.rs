@@ -21,7 +21,7 @@ use self::commits::{Blocker, Survivors, Wait};
 pub use self::event::{Coordinators, Event, Host};
 pub use self::next::NextFailover;
 pub use self::outcome::{Fate, Forecast};
-use self::played::Played;
+use self::played::{LONGEST_REPLAY_MS, Played};
 pub use self::stop::{StopVerdict, may_shut_down};
 use super::health::Health;
 use super::roles::{NO_FAILOVER, Rehearsal, View};
@@ -121,17 +121,52 @@ impl<'f> Forecaster<'f> {
             self.without_majority(&played, &survivors, &mut forecast);
             None
         };
-        match forecast.fate {
-            Fate::Stays | Fate::Changes => self.add_writes(&survivors, vacancy_ms, &mut forecast),
-            Fate::Asks => forecast.blocker = Some(reason!(blocked_by_approval)),
-            Fate::Stuck if forecast.blocker.is_some() => {}
-            Fate::Stuck => forecast.blocker = Some(why_stuck(&forecast.plan)),
-        }
+        self.conclude(&played, &survivors, vacancy_ms, &mut forecast);
         forecast.doubt = played.doubt(&forecast).or_else(|| {
             let node = self.coordinators.unplaced.filter(|_| forecast.takes_writes())?;
             Some(reason!(doubt_coordinator_unplaced, node = node.0))
         });
         forecast
+    }
+
+    /// Adds the pause of the writes, or the reason why they do not return.
+    fn conclude(
+        &self,
+        played: &Played<'_>,
+        survivors: &Survivors<'_>,
+        vacancy_ms: Option<u64>,
+        forecast: &mut Forecast,
+    ) {
+        let (health, service) = (survivors.health, &survivors.health.spec.name);
+        // A switchover that fails returns the role to a primary whose host then stops.
+        if forecast.fate == Fate::Stays && survivors.is_stopped(health.primary) {
+            (forecast.fate, forecast.candidate, forecast.loss) =
+                (Fate::Stuck, None, Loss::default());
+            forecast.blocker = Some(reason!(no_heir));
+        }
+        let has_fenced = self
+            .copy
+            .roles()
+            .get(service)
+            .is_some_and(|it| it.fence.is_some() || it.epoch > health.role.epoch);
+        if let (Fate::Stuck, true, Some(instance)) =
+            (forecast.fate, has_fenced, played.stalled().next())
+        {
+            forecast.blocker = Some(reason!(blocked_by_replay, instance));
+            forecast.awaited.push(instance.clone());
+        }
+        match forecast.fate {
+            Fate::Stays | Fate::Changes => self.add_writes(survivors, vacancy_ms, forecast),
+            Fate::Asks => {
+                forecast.blocker = Some(reason!(blocked_by_approval));
+                // An agent that leaves ends its session, and the simulation does not know which proofs go with it.
+                if self.events.iter().any(|it| matches!(it, Event::Shutdown(_))) {
+                    forecast.loss = Loss::default();
+                }
+            }
+            Fate::Stuck if forecast.blocker.is_some() => {}
+            Fate::Stuck => forecast.blocker = Some(why_stuck(&forecast.plan)),
+        }
     }
 
     /// Without coordinators the role cannot move, and the primary continues only if it can hold.
@@ -174,7 +209,9 @@ impl<'f> Forecaster<'f> {
         let mut lacks_copy = None;
         for primary in forecast.primaries() {
             let standbys = survivors.standbys_of(primary, vacancy_ms.is_some());
-            if forecast.fate == Fate::Changes {
+            // The simulation has covered the replay of the one candidate of a switchover.
+            let is_covered = forecast.is_switchover && forecast.equals.is_empty();
+            if forecast.fate == Fate::Changes && !is_covered {
                 waits.push(survivors.replay_of(primary));
             }
             waits.push(standbys.wait(&self.coordinators, is_rpo_lifted));
@@ -200,11 +237,11 @@ impl<'f> Forecaster<'f> {
     fn play(&mut self, played: &mut Played<'_>, forecast: &mut Forecast) -> Option<u64> {
         let Health { spec, role, primary, .. } = played.health;
         let (name, policy) = (&spec.name, &spec.policy);
-        let end_ms = PATIENCE_MS
+        let mut end_ms = PATIENCE_MS
             + policy.restart_grace_ms
             + 3 * policy.ttl_ms
             + 2 * policy.placement.hold_limit_ms
-            + played.slowest_replay(u64::MAX).map_or(0, |(_, ms)| ms);
+            + played.slowest_replay(LONGEST_REPLAY_MS - 1).map_or(0, |(_, ms)| ms);
         let (mut leader, mut ms, mut stopped_ms) = (Rehearsal::new(self.hook_ms), 0, None);
         // The plan counts from the moment in which the leader notices the failure.
         let unnoticed_ms = if played.is_up(primary) { 0 } else { SILENT_AFTER.as_ms() }
@@ -230,6 +267,8 @@ impl<'f> Forecaster<'f> {
             let vacancy_ms = stopped_ms.map(|since| ms - since + unnoticed_ms);
             if let Some(row) = newest.filter(|row| row.epoch > Some(role.epoch)) {
                 self.note_grant(played, row, ms, forecast);
+                // A switchover waits for its candidate's replay while the old primary still accepts writes.
+                forecast.replay.take_if(|(_, ms)| stopped_ms >= Some(*ms));
                 return vacancy_ms.or(Some(unnoticed_ms));
             }
             forecast.question =
@@ -240,7 +279,10 @@ impl<'f> Forecaster<'f> {
                 return vacancy_ms;
             }
             ms = match played.awaited_replay(&self.copy, ms) {
-                Some(until_ms) => until_ms,
+                Some(until_ms) => {
+                    end_ms = end_ms.max(until_ms + PATIENCE_MS);
+                    until_ms
+                }
                 None if self.decide(&mut leader, played, ms, &mut forecast.plan) => ms + TICK_MS,
                 None => ms + TICK_MS.max(ms / 16),
             };
@@ -259,10 +301,15 @@ impl<'f> Forecaster<'f> {
         // The simulated leader has no report of a dead primary, and the real one has.
         let named = |proof| self.live.facts.loss_to_name(&spec.name, primary, proof, row.loss);
         forecast.loss = row.complete.map_or(row.loss, named);
-        (forecast.replay, forecast.is_switchover) =
-            (played.slowest_replay(ms), row.kind.is_planned());
+        // The outcome depends on whether the stalled replay of the requested candidate resumes.
+        let stalled = played.stalled().find(|name| row.kind.wanted() == Some(*name));
+        forecast.replay = stalled
+            .map(|name| (name.clone(), LONGEST_REPLAY_MS))
+            .or_else(|| played.slowest_replay(ms));
+        forecast.is_switchover = row.kind.is_planned();
         forecast.fate = if row.to.as_ref() == Some(primary) { Fate::Stays } else { Fate::Changes };
-        let is_open_choice = row.kind.wanted().is_none() || !row.kind.is_planned() && row.is_automatic();
+        let is_open_choice =
+            row.kind.wanted().is_none() || !row.kind.is_planned() && row.is_automatic();
         if forecast.fate == Fate::Changes && is_open_choice {
             forecast.equals = played.equals(row.to.as_ref());
         }
@@ -277,7 +324,7 @@ impl<'f> Forecaster<'f> {
         plan: &mut Vec<(u64, String)>,
     ) -> bool {
         let (now, wall) = (self.live.now.plus(Micros::from_ms(ms)), WallMs(self.live.wall.0 + ms));
-        let (facts, skew) = (played.report(&self.copy, now), SkewVerdict::Agrees);
+        let (facts, skew) = (played.report(&self.copy, now, ms), SkewVerdict::Agrees);
         let view = View { state: &self.copy, facts: &facts, term: Some(0), skew, now, wall };
         let decision = leader.look(&view, &played.health.spec.name);
         for line in decision.report {

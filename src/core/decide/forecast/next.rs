@@ -7,6 +7,7 @@ use crate::decide::voters::Voter;
 use crate::id::ServiceName;
 use crate::reason;
 use crate::reason::Reason;
+use crate::spec::Engine;
 
 /// The forecast for the loss of the primary's host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,7 +38,7 @@ impl NextFailover {
         let ages = standbys.filter_map(|it| {
             let trial_ms = health.seen(&it.name)?.gauges.trial_age_ms;
             let report_ms = view.facts.of(service, &it.name)?.age(view.now).as_ms();
-            Some(if engine == crate::spec::Engine::Postgres { trial_ms } else { Some(report_ms) })
+            Some(if engine == Engine::Postgres { trial_ms } else { Some(report_ms) })
         });
         let checked_ms = ages.collect::<Option<Vec<_>>>().and_then(|all| all.into_iter().max());
         let what = reason!(if_primary_dies, primary, then = outcome(&health, &forecast));
@@ -50,7 +51,10 @@ fn outcome(health: &Health<'_>, forecast: &Forecast) -> Reason {
     let taken_over = match (forecast.fate, forecast.loss.ms) {
         _ if health.spec.instances.len() == 1 => return reason!(then_no_standby),
         (Fate::Changes, Some(0)) => reason!(then_loses_nothing, heirs),
-        (Fate::Changes, Some(ms)) => reason!(then_loses_at_most, heirs, ms),
+        (Fate::Changes, Some(ms)) if health.spec.engine == Engine::Postgres => {
+            reason!(then_loses_at_most, heirs, ms)
+        }
+        (Fate::Changes, Some(ms)) => reason!(then_loses_writes, heirs, ms),
         (Fate::Changes, None) => reason!(then_loses_unknown, heirs),
         (Fate::Asks, _) => return reason!(then_asks, heirs),
         (Fate::Stays | Fate::Stuck, _) => {

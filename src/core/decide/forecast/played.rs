@@ -31,7 +31,7 @@ const CURRENT_WITHIN_MS: u64 = 1_000;
 /// An agent starts a crashed server again after this long, unless a fence is open by then.
 const RESTARTS_AFTER_MS: u64 = 1_000;
 /// An estimate of a longer replay says no more than this one. A replay whose time is unknown counts as this long.
-const LONGEST_REPLAY_MS: u64 = 86_400_000;
+pub(super) const LONGEST_REPLAY_MS: u64 = 86_400_000;
 
 /// Conditions in which a primary refuses writes, whatever its standbys do.
 const REFUSALS: [ConditionKind; 5] = [
@@ -109,7 +109,10 @@ impl<'p> Played<'p> {
             seen.run == Run::Primary || seen.receiver.as_ref().is_some_and(|it| it.streams);
         if follows && seen.position.is_some_and(|at| self.health.behind_ms(at) < CURRENT_WITHIN_MS)
         {
-            (seen.position, seen.replay_lag_bytes) = (head.or(seen.position), 0);
+            seen.position = head.or(seen.position);
+            if !self.replays_ms.contains_key(&one.name) {
+                seen.replay_lag_bytes = 0;
+            }
         }
         for event in self.events.iter().filter(|event| event.hits(one)) {
             match (event, one.name == *self.health.primary) {
@@ -171,6 +174,12 @@ impl<'p> Played<'p> {
     pub fn is_up(&self, name: &InstanceName) -> bool {
         self.heard.get(name).is_some_and(|seen| seen.position.is_some())
             || self.runs_unheard && name == self.health.primary
+    }
+
+    /// A running standby whose replay may never end.
+    pub fn stalled(&self) -> impl Iterator<Item = &InstanceName> {
+        let stalled = self.replays_ms.iter().filter(|(_, ms)| **ms == LONGEST_REPLAY_MS);
+        stalled.map(|(name, _)| name).filter(|name| self.is_up(name))
     }
 
     /// The longest replay that ends within this time.
@@ -266,8 +275,8 @@ impl<'p> Played<'p> {
         Some(Sender { to: candidate.clone(), streams: true, is_sync: false, flushed })
     }
 
-    /// What the agents report now.
-    pub fn report(&self, state: &State, now: Reading) -> Facts {
+    /// What the agents report `ms` after the event.
+    pub fn report(&self, state: &State, now: Reading, ms: u64) -> Facts {
         let (name, serves) = (&self.health.spec.name, self.serves());
         let announced = state.roles().get(name).and_then(|role| plan::of(state, name, role));
         let mut facts = Facts::default();
@@ -284,12 +293,18 @@ impl<'p> Played<'p> {
                 prepared: announced.filter(|_| !self.health.cannot_open()).map(|(id, _)| id),
                 ..seen.clone()
             };
+            if self.replays_ms.get(instance).is_some_and(|until| ms >= *until) {
+                seen.replay_lag_bytes = 0;
+            }
             if instance == self.health.primary {
                 let candidate = announced.and_then(|(_, row)| row.kind.wanted());
                 seen.senders.extend(candidate.and_then(|it| self.direct_stream(it)));
             }
             seen.senders.retain(|sender| self.is_up(&sender.to));
-            seen.receiver = seen.receiver.filter(|_| serves);
+            let is_running_relay =
+                |from: &InstanceName| from != self.health.primary && self.is_up(from);
+            seen.receiver =
+                seen.receiver.filter(|it| serves || it.from.as_ref().is_some_and(is_running_relay));
             facts.observed(name, instance, seen, Micros(0), now);
         }
         facts

@@ -23,6 +23,10 @@ pub use crate::decide::facts::is_fresh;
 
 /// A connection that broke is not reopened within this long: its agent is gone, not reconnecting.
 pub(super) const LOST_AFTER: Micros = Micros::from_ms(60);
+/// An agent whose coordinator has stopped reports through another one within this time.
+const REATTACHES_WITHIN: Micros = Micros::from_ms(2_000);
+/// A standby that has not reached the primary for this long has lost it before the agent fell silent.
+const LASTING_MISS_MS: u64 = 5_000;
 /// A walreceiver that heard nothing for this long does not speak for its sender, whatever it says: a dead
 /// host sends no FIN.
 const RECEIVER_SILENT_MS: u64 = 900;
@@ -324,7 +328,19 @@ fn absent(
     facts: &Facts,
     now: Reading,
 ) -> Finding {
-    let Others { sees, misses } = others(spec, service, primary, facts, now);
+    let Others { sees, mut misses } = others(spec, service, primary, facts, now);
+    // A standby that is cut off from the primary always votes against it. Together with the coordinators it
+    // would replace a healthy primary whenever that primary's agent changes its coordinator.
+    if facts.silent_for(service, primary, now) < REATTACHES_WITHIN {
+        let is_lasting = |it: &Sight| {
+            it.instance == *primary && !it.refused && it.answered_ms >= Some(LASTING_MISS_MS)
+        };
+        misses.retain(|name| {
+            let one = spec.instances.iter().find(|one| one.name.as_str() == *name);
+            let fact = one.and_then(|one| facts.of(service, &one.name));
+            !fact.is_some_and(|it| it.observation.sights.iter().any(is_lasting))
+        });
+    }
     let observers = misses.len() + sees.len();
     if observers == 0 {
         let why = reason!(silent_without_observers);

@@ -149,7 +149,10 @@ fn the_host_of_a_primary_may_reboot_only_if_the_primary_would_switch_over() {
     let mut bench = Bench::established(spec(Mode::Quorum));
     settle(&mut bench);
     let said = &may_reboot(&bench, "h0", "n1 n2 n3")[0];
-    assert!(said.starts_with("safe: the primary a switches over to b or c; writes pause for"), "{said}");
+    assert!(
+        said.starts_with("safe: the primary a switches over to b or c; writes pause for"),
+        "{said}"
+    );
     let pause = RoleCommand::SetPause { paused: true, reason: "work".into() };
     bench.apply_as(&Principal::cluster(), Command::Role(service(), pause));
     let said = &may_reboot(&bench, "h0", "n1 n2 n3")[0];

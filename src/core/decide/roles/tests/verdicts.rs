@@ -28,7 +28,7 @@ fn sees() -> Observation {
 }
 
 fn blind() -> Observation {
-    observer(Some(5_000), Some(5_000), false)
+    observer(Some(4_000), Some(4_000), false)
 }
 
 /// Facts of `b` and `c`, heard so many milliseconds ago.
@@ -175,4 +175,21 @@ fn a_broken_stream_counts_at_once_only_if_the_server_refuses_each_standby() {
         found(&facts)
     };
     assert_eq!([true, false].map(|it| verdict(it).calls_for_failover()), [true, false]);
+}
+
+#[test]
+fn a_standby_that_lost_the_primary_long_ago_does_not_replace_it_while_its_agent_reattaches() {
+    let after = |silent_ms, b: Observation| {
+        let primary = Observation { run: Run::Primary, ..Observation::default() };
+        found(&standbys(&[("a", primary, silent_ms), ("b", b, 0), ("c", sees(), 0)]))
+    };
+    let cut_off = || observer(None, Some(60_000), false);
+    assert_eq!(after(1_900, cut_off()), Verdict::PrimaryUnreachableButReplicating);
+    assert_eq!(after(2_000, cut_off()), Verdict::PrimaryHostSilent);
+    assert_eq!(after(700, observer(None, Some(700), false)), Verdict::PrimaryHostSilent);
+    assert_eq!(
+        found(&standbys(&[("b", cut_off(), 0)])),
+        Verdict::NotEnoughObservers,
+        "a new leader"
+    );
 }
