@@ -3,19 +3,10 @@
 use regent_report::life::{Condition, Pause};
 use serde_json::Value;
 
-use super::world::{World, each};
+use super::world::{Prediction, World, each};
 
 /// A forecast assumes a quick promotion, and the lab shares its CPUs with the servers.
 const MARGIN_MS: u64 = 6_000;
-
-/// What Regent has predicted for the step in progress.
-#[derive(Debug)]
-pub struct Prediction {
-    /// The command and its answer.
-    text: String,
-    /// `None`: it has not promised that writes return.
-    pause_ms: Option<u64>,
-}
 
 impl World<'_> {
     /// Asks `simulate` or a dry run, and returns whether it promises that writes return automatically.

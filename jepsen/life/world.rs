@@ -63,7 +63,16 @@ pub struct Current {
     /// The step answers approval requests itself.
     pub answers: bool,
     /// What Regent has predicted for it.
-    pub prediction: Option<super::forecast::Prediction>,
+    pub prediction: Option<Prediction>,
+}
+
+/// What Regent has predicted for the step in progress.
+#[derive(Debug)]
+pub struct Prediction {
+    /// The command and its answer.
+    pub text: String,
+    /// `None`: it has not promised that writes return.
+    pub pause_ms: Option<u64>,
 }
 
 /// One life in progress.

@@ -3,8 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::replay::{Pace, ReplayTime, Standstill};
-use super::streams::LAGGING_BYTES;
+use super::replay::{LAGGING_BYTES, Pace, ReplayTime, Standstill};
 use crate::agent::calm::{BEAT, CALL_WITHIN, SILENT_AFTER, STANDBY_REST};
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::role::lineage::Extent;

@@ -3,6 +3,8 @@
 use crate::role::observe::{Observation, Run};
 use crate::time::Reading;
 
+/// A standby that is this far behind is reported, and commits that wait for it stall: four segments.
+pub(super) const LAGGING_BYTES: u64 = 64 << 20;
 /// A smaller backlog is WAL on its way, and says nothing about the rate.
 const LEAST_BYTES: u64 = 1 << 20;
 /// A rate needs this much time.

@@ -1,13 +1,11 @@
 //! Which standbys stream from the primary, as far as the agents can see it.
 
 use super::health::Health;
+use super::replay::LAGGING_BYTES;
 use crate::agent::SILENT_MS;
 use crate::id::InstanceName;
 use crate::role::condition::ConditionKind;
 use crate::role::observe::{Observation, Run};
-
-/// A standby this far behind is told of, and commits that wait for it stall: four segments.
-pub(super) const LAGGING_BYTES: u64 = 64 << 20;
 
 /// Whether the agent cannot open a session. It may then see no stream where there is one.
 pub(super) fn is_shut_out(seen: &Observation) -> bool {

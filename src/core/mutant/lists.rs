@@ -162,7 +162,8 @@ impl Mutant {
         Self::UnknownFirstAsks,
     ];
 
-    /// The facts without which the simulator finds an optimistic forecast (`tests/sim/databases/predictions.rs`).
+    /// The facts without which the simulator finds an optimistic forecast
+    /// (`tests/sim/databases/predictions.rs`).
     pub const OF_THE_FORECAST: [Self; 5] = [
         Self::ForecastSeesHosts,
         Self::ForecastSeesStreams,

@@ -7,8 +7,6 @@ use regent_core::calendar::{DAY_MS, Span};
 use regent_core::command::{ClusterCommand, Command, DrillCommand};
 use regent_core::decide::drills;
 use regent_core::id::{Nonce, Revision};
-use regent_core::spec::ServiceSpec;
-use regent_core::state::State;
 use regent_core::state::bindings::Resource;
 use regent_core::time::WallMs;
 use regent_rpc::convert::common::{positive, service_name};
@@ -21,7 +19,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::forecasts::{check_shutdown, preview, simulate};
+use super::forecasts::{check_shutdown, preview, services, simulate};
 use super::operation::{OperationHandler, reason};
 use super::page::page;
 use crate::context::NodeContext;
@@ -51,15 +49,6 @@ impl DrillHandler {
             stamp: Some(self.context.stamp(&state, 0)),
             drill: Some(drill_out(id, row)),
         }))
-    }
-}
-
-/// The service of this name, or all for an empty one.
-pub(super) fn services<'s>(state: &'s State, name: &str) -> Result<Vec<&'s ServiceSpec>, Status> {
-    match state.services().get(name) {
-        Some(row) => Ok(vec![&row.spec]),
-        None if name.is_empty() => Ok(state.services().values().map(|row| &row.spec).collect()),
-        None => Err(status::not_found("service", name)),
     }
 }
 

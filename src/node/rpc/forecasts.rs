@@ -10,12 +10,12 @@ use regent_core::decide::roles::View;
 use regent_core::decide::voters::Voter;
 use regent_core::id::{Locality, ServiceName};
 use regent_core::spec::ServiceSpec;
+use regent_core::state::State;
 use regent_rpc::convert::drills::{events_in, forecast_out, stop_verdict_out};
 use regent_rpc::convert::{Invalid, status};
 use regent_rpc::pb::v1;
 use tonic::Status;
 
-use super::drills::services;
 use crate::context::NodeContext;
 
 /// Services of one call of `Simulate`. Each takes up to some milliseconds.
@@ -40,6 +40,15 @@ impl NodeContext {
     }
 }
 
+/// The service of this name, or all for an empty one.
+pub(super) fn services<'s>(state: &'s State, name: &str) -> Result<Vec<&'s ServiceSpec>, Status> {
+    match state.services().get(name) {
+        Some(row) => Ok(vec![&row.spec]),
+        None if name.is_empty() => Ok(state.services().values().map(|row| &row.spec).collect()),
+        None => Err(status::not_found("service", name)),
+    }
+}
+
 pub(super) fn simulate(
     context: &NodeContext,
     request: &v1::SimulateRequest,
@@ -56,7 +65,8 @@ pub(super) fn simulate(
                 let what = format!("no instance matches {name}");
                 return Err(Invalid::new("faults", what, "see `regent services show`").into());
             }
-            // The request means the whole host of an instance, with the coordinators and other services on it.
+            // The request means the whole host of an instance, with the coordinators and other services on
+            // it.
             let Event::Kill(instance) = &event else {
                 events.push(event);
                 continue;

@@ -21,8 +21,8 @@ pub async fn ask(cluster: &Cluster, service: &str) -> Outcome<v1::ExplainRespons
     cluster.call(&what, method::EXPLAIN, &request).await
 }
 
-/// Whether the primary accepts writes, proven by a test commit that is younger than `within`. Open routes do not
-/// prove that, because commits can wait for a standby or for a hard RPO.
+/// Whether the primary accepts writes, proven by a test commit that is younger than `within`. Open routes do
+/// not prove that, because commits can wait for a standby or for a hard RPO.
 pub(super) fn has_committed(answer: &v1::ExplainResponse, within: Duration) -> bool {
     let Some(role) = answer.role.as_ref().filter(|it| it.holder_live && it.routes_open) else {
         return false;

@@ -1,4 +1,5 @@
-//! The leader's stop check, for `regent wait --can-stop` and `--can-reboot`, and before a restart or a reinit.
+//! The leader's stop check, for `regent wait --can-stop` and `--can-reboot`, and before a restart or a
+//! reinit.
 
 use std::time::Duration;
 
@@ -113,7 +114,8 @@ impl Target<'_> {
             ) => check_instance_only(cluster, service, name).await,
             (Self::Host(_), Some(tonic::Code::Unimplemented)) => {
                 let error = CliError::refused("the leader is too old to check a whole host");
-                Err(error.hint("use `regent wait SERVICE --can-stop INSTANCE` until the coordinators are upgraded"))
+                let hint = "until it is upgraded, use `regent wait SERVICE --can-stop INSTANCE`";
+                Err(error.hint(hint))
             }
             (Self::Instance { service, name }, None) => as_instance(answer?, service, name),
             _ => answer,
@@ -212,8 +214,8 @@ impl Target<'_> {
                 if culprit.has_primary && !answer.host.is_empty() =>
             {
                 format!(
-                    "before a reboot, ask `regent wait --can-reboot {}`. Otherwise run `regent switchover {service}` \
-                 first, or add `--allow pause`",
+                    "before a reboot, ask `regent wait --can-reboot {}`. Otherwise run \
+                 `regent switchover {service}` first, or add `--allow pause`",
                     answer.host
                 )
             }

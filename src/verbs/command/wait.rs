@@ -27,8 +27,8 @@ const TELL_EVERY: Duration = Duration::from_secs(2);
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 All coordinators must answer, follow one leader, and have caught up. Each named service must have a primary
-on which a test commit has succeeded, and no open operation. All its agents must have reported since this command
-began, and all its standbys must stream. A service that follows an outside primary needs no primary.
+on which a test commit has succeeded, and no open operation. All its agents must have reported since this
+command began, and all its standbys must stream. A service that follows an outside primary needs no primary.
 
 With --can-reboot the command waits only until the host can shut down: each service on it continues to
 accept writes and keeps a copy on a standby, and the coordinators keep their majority. A primary on the

@@ -1,8 +1,8 @@
-//! Checks the forecast against reality. Each case draws a policy, a lasting fault and an event. It asks for the
-//! forecast and the stop check, causes the event, and watches the real agents and the real leader.
+//! Checks the forecast against reality. Each case draws a policy, a lasting fault and an event. It asks for
+//! the forecast and the stop check, causes the event, and watches the real agents and the real leader.
 //!
-//! A forecast is *optimistic* if reality is worse, which fails the test. It is *pessimistic* if it denies writes
-//! that then return, which the test only counts and limits.
+//! A forecast is *optimistic* if reality is worse, which fails the test. It is *pessimistic* if it denies
+//! writes that then return, which the test only counts and limits.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -179,7 +179,8 @@ impl World {
         let policy = &state.services()[&service_name()].spec.policy;
         let absent = voters.iter().filter(|it| !it.is_current).count();
         let story = format!(
-            "{:?}, {} instances, {} far, hard RPO {}, {:?}; {faults}; coordinators down: {absent}; primary {primary}; {events:?}",
+            "{:?}, {} instances, {} far, hard RPO {}, {:?}; {faults}; \
+             coordinators down: {absent}; primary {primary}; {events:?}",
             self.plan.mode,
             self.plan.instances,
             self.plan.far,

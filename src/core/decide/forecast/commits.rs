@@ -206,8 +206,8 @@ impl Survivors<'_> {
         if self.is_stopped(name) || is_delayed { Readiness::Gone } else { Readiness::Absent }
     }
 
-    /// Whether a standby is far behind, while the events stop an instance that is not. If all standbys lag, the
-    /// loss of one of them makes nothing worse.
+    /// Whether a standby is far behind, while the events stop an instance that is not. If all standbys lag,
+    /// the loss of one of them makes nothing worse.
     fn lags_more(&self, name: &InstanceName) -> bool {
         let health = &self.health;
         let is_behind =

@@ -2,11 +2,12 @@
 //! hypothetical events, and returns whether writes continue, the expected pause, the possible loss and the
 //! reason. `status`, `simulate`, `doctor`, dry runs, drills, evacuations and the stop check all use it.
 //!
-//! It has no rules of its own for failovers. The leader's decider and `apply` run on a copy of the state, with
-//! simulated instances that obey at once, or after their replay (`played`). Then `commits` tells whether the
-//! resulting primary has the standbys that its commits wait for.
+//! It has no rules of its own for failovers. The leader's decider and `apply` run on a copy of the state,
+//! with simulated instances that obey at once, or after their replay (`played`). Then `commits` tells whether
+//! the resulting primary has the standbys that its commits wait for.
 //!
-//! A forecast may be too pessimistic, but never too optimistic. `tests/sim/databases/predictions.rs` checks that.
+//! A forecast may be too pessimistic, but never too optimistic. `tests/sim/databases/predictions.rs` checks
+//! that.
 
 mod commits;
 mod event;
@@ -63,8 +64,8 @@ pub struct Forecaster<'f> {
 }
 
 impl<'f> Forecaster<'f> {
-    /// `voters` may be empty if the events stop single instances only. `hook_ms`: the coordinators have a fence
-    /// hook with this timeout, and it works.
+    /// `voters` may be empty if the events stop single instances only. `hook_ms`: the coordinators have a
+    /// fence hook with this timeout, and it works.
     pub fn new(
         live: &'f View<'f>,
         events: &'f [Event],
@@ -159,7 +160,8 @@ impl<'f> Forecaster<'f> {
             Fate::Stays | Fate::Changes => self.add_writes(survivors, vacancy_ms, forecast),
             Fate::Asks => {
                 forecast.blocker = Some(reason!(blocked_by_approval));
-                // An agent that leaves ends its session, and the simulation does not know which proofs go with it.
+                // An agent that leaves ends its session, and the simulation does not know which proofs go
+                // with it.
                 if self.events.iter().any(|it| matches!(it, Event::Shutdown(_))) {
                     forecast.loss = Loss::default();
                 }

@@ -35,8 +35,8 @@ pub struct Forecast {
     pub fate: Fate,
     /// The primary afterwards, or the subject of the approval request.
     pub candidate: Option<InstanceName>,
-    /// Standbys that are as current as the candidate. One of them is chosen instead if it has received more WAL
-    /// at that moment.
+    /// Standbys that are as current as the candidate. One of them is chosen instead if it has received more
+    /// WAL at that moment.
     pub equals: Vec<InstanceName>,
     /// The role change is a switchover, in which the old primary stops cleanly.
     pub is_switchover: bool,

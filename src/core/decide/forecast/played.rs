@@ -30,7 +30,8 @@ use crate::timing::TtlAsk;
 const CURRENT_WITHIN_MS: u64 = 1_000;
 /// An agent starts a crashed server again after this long, unless a fence is open by then.
 const RESTARTS_AFTER_MS: u64 = 1_000;
-/// An estimate of a longer replay says no more than this one. A replay whose time is unknown counts as this long.
+/// An estimate of a longer replay says no more than this one. A replay whose time is unknown counts as this
+/// long.
 pub(super) const LONGEST_REPLAY_MS: u64 = 86_400_000;
 
 /// Conditions in which a primary refuses writes, whatever its standbys do.
@@ -141,8 +142,8 @@ impl<'p> Played<'p> {
         seen
     }
 
-    /// Whether the primary keeps running for this time without a renewal: by its lease, by a hold, or because a
-    /// pause has disarmed its fencer (E5).
+    /// Whether the primary keeps running for this time without a renewal: by its lease, by a hold, or because
+    /// a pause has disarmed its fencer (E5).
     pub fn outlasts(&self, ms: u64) -> bool {
         let Health { view, spec, role, .. } = self.health;
         let (policy, case) = (&spec.policy, Case::of(view.state, &spec.name, None));

@@ -1,8 +1,8 @@
 //! The stop check: turns a forecast into the answer to "may this instance or host stop now?" (V1).
 //!
 //! `apply` enforces a deterministic part of V1 from the log alone (`state::permits`). Each answer here is the
-//! stricter one of that check and the forecast. So the leader requests no permit that the forecast refuses, and
-//! no command promises a stop that the log would refuse.
+//! stricter one of that check and the forecast. So the leader requests no permit that the forecast refuses,
+//! and no command promises a stop that the log would refuse.
 
 use std::collections::BTreeSet;
 

@@ -3,7 +3,8 @@
 
 use super::verdict::{self, Finding, Verdict};
 use super::{Action, Look};
-use crate::decide::streams::{LAGGING_BYTES, lags};
+use crate::decide::replay::LAGGING_BYTES;
+use crate::decide::streams::lags;
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::observe::Run;

@@ -25,7 +25,7 @@ pub use crate::decide::facts::is_fresh;
 pub(super) const LOST_AFTER: Micros = Micros::from_ms(60);
 /// An agent whose coordinator has stopped reports through another one within this time.
 const REATTACHES_WITHIN: Micros = Micros::from_ms(2_000);
-/// A standby that has not reached the primary for this long has lost it before the agent fell silent.
+/// A standby that lost the primary this long before its agent fell silent has a fault of its own.
 const LASTING_MISS_MS: u64 = 5_000;
 /// A walreceiver that heard nothing for this long does not speak for its sender, whatever it says: a dead
 /// host sends no FIN.
@@ -331,9 +331,11 @@ fn absent(
     let Others { sees, mut misses } = others(spec, service, primary, facts, now);
     // A standby that is cut off from the primary always votes against it. Together with the coordinators it
     // would replace a healthy primary whenever that primary's agent changes its coordinator.
-    if facts.silent_for(service, primary, now) < REATTACHES_WITHIN {
+    let silent_for = facts.silent_for(service, primary, now);
+    if silent_for < REATTACHES_WITHIN {
+        let lasting_ms = Some(silent_for.as_ms() + LASTING_MISS_MS);
         let is_lasting = |it: &Sight| {
-            it.instance == *primary && !it.refused && it.answered_ms >= Some(LASTING_MISS_MS)
+            it.instance == *primary && !it.refused && it.answered_ms > lasting_ms
         };
         misses.retain(|name| {
             let one = spec.instances.iter().find(|one| one.name.as_str() == *name);

@@ -82,8 +82,8 @@ pub(super) async fn go(
     super::end(context, cluster, wish, &left, moved).await
 }
 
-/// Coordinators of this age make no forecasts. Their services have no policy that needs an area for anything but
-/// the primary and the sync set.
+/// Coordinators of this age make no forecasts. Their services have no policy that needs an area for anything
+/// but the primary and the sync set.
 fn why_needed(area: &Area, Answers { spec, role, .. }: &Answers) -> Option<String> {
     let (name, role) = (&spec.name, role.as_ref()?);
     let is_there = |name: &str| {

@@ -28,7 +28,7 @@ fn sees() -> Observation {
 }
 
 fn blind() -> Observation {
-    observer(Some(4_000), Some(4_000), false)
+    observer(Some(5_000), Some(5_000), false)
 }
 
 /// Facts of `b` and `c`, heard so many milliseconds ago.
