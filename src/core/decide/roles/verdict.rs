@@ -334,9 +334,8 @@ fn absent(
     let silent_for = facts.silent_for(service, primary, now);
     if silent_for < REATTACHES_WITHIN {
         let lasting_ms = Some(silent_for.as_ms() + LASTING_MISS_MS);
-        let is_lasting = |it: &Sight| {
-            it.instance == *primary && !it.refused && it.answered_ms > lasting_ms
-        };
+        let is_lasting =
+            |it: &Sight| it.instance == *primary && !it.refused && it.answered_ms > lasting_ms;
         misses.retain(|name| {
             let one = spec.instances.iter().find(|one| one.name.as_str() == *name);
             let fact = one.and_then(|one| facts.of(service, &one.name));

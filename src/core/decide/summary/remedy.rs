@@ -114,6 +114,20 @@ impl Evidence<'_> {
         }
     }
 
+    /// The step for commits that a hard RPO blocks. After a change of the primary, a remote standby connects
+    /// only when it has replayed its WAL, which looks like a broken link.
+    pub fn blocked_by_rpo_step(&self, primary: &InstanceName) -> Reason {
+        let otherwise = reason!(next_lift_rpo, service = self.spec.name);
+        let backlogs = self.spec.remote_heirs(primary).filter_map(|name| {
+            let seen = self.report(name).filter(|it| !it.follows(primary))?;
+            Some((seen.replay_lag_bytes >> 20, name)).filter(|(mib, _)| *mib > 0)
+        });
+        match backlogs.min() {
+            Some((mib, instance)) => reason!(next_await_remote_replay, instance, mib, otherwise),
+            None => otherwise,
+        }
+    }
+
     /// The options with which `regent failover` can promote a standby now. `None`: no standby that could
     /// take over reports.
     pub fn failover_options(&self, wanted: Option<&InstanceName>) -> Option<String> {

@@ -295,7 +295,7 @@ impl Evidence<'_> {
         let is_for_rpo = seen.condition(ConditionKind::RpoBlocks).is_some();
         match blocked {
             Some(what) if is_stalled => down(what, self.failed_primary_step(primary)),
-            Some(what) if is_for_rpo => down(what, reason!(next_lift_rpo, service)),
+            Some(what) if is_for_rpo => down(what, self.blocked_by_rpo_step(primary)),
             Some(what) => down(what, reason!(next_fix_condition, primary)),
             None if !is_open && role.routes_open && seen.may_have_clients => {
                 unknown(reason!(health_agent_resumes, primary), Reason::NONE)

@@ -426,3 +426,11 @@ fn no_command_is_suggested_when_the_policy_refuses_the_only_possible_failover() 
     let next = Watched::settled(loss_refused()).problems.remove(0).next;
     assert_eq!(next.code(), Some("next_return_or_restore"));
 }
+
+#[test]
+fn a_block_for_a_remote_replay_is_not_blamed_on_the_link() {
+    let mut bench = rpo_blocks();
+    bench.says("c", |seen| (seen.receiver, seen.replay_lag_bytes) = (None, 22 << 20));
+    let next = Watched::settled(bench).problems.remove(0).next;
+    assert!(next.to_string().starts_with("wait, because c must replay 22 MiB"), "{next}");
+}
