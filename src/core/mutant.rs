@@ -352,6 +352,8 @@ pub enum Mutant {
     ForecastSeesStreams,
     /// The forecast ignores the replay that precedes a new stream.
     ForecastSeesReplay,
+    /// The forecast counts on a standby that is still catching up.
+    ForecastSeesLag,
     /// The forecast ignores a hard RPO.
     ForecastSeesRpo,
     /// The forecast expects a hold to outlive its witnesses.

@@ -4,8 +4,16 @@ use super::health::Health;
 use super::replay::LAGGING_BYTES;
 use crate::agent::SILENT_MS;
 use crate::id::InstanceName;
+use crate::role::Position;
 use crate::role::condition::ConditionKind;
 use crate::role::observe::{Observation, Run};
+
+/// A standby that lacks this much WAL by the primary's own measurement does not catch up at once.
+const UNSENT_BYTES: u64 = 8 << 20;
+/// Neither does a standby that has lacked the same WAL for this long.
+const BEHIND_MS: u64 = 3_000;
+/// A third of that time is enough if it lacks this much.
+const NOTABLE_BYTES: u64 = 1 << 20;
 
 /// Whether the agent cannot open a session. It may then see no stream where there is one.
 pub(super) fn is_shut_out(seen: &Observation) -> bool {
@@ -46,6 +54,27 @@ impl<'v> Health<'v> {
             && !self.stream_of(standby).contains(&Some(false))
             && receiver.is_none_or(|it| it.silent_ms < SILENT_MS)
             && self.relay_of(standby).is_none_or(|relay| self.streams(relay))
+    }
+
+    /// Whether a standby needs a noticeable time to receive the WAL that it lacks. That time is unknown: on a
+    /// slow link, a few MiB can take a minute.
+    pub fn is_catching_up(&self, standby: &InstanceName) -> bool {
+        let (primary, own) = (self.seen(self.primary), self.seen(standby));
+        let Some((primary, at)) = primary.zip(own.and_then(|it| it.position)) else { return false };
+        let Some(head) = primary.position else { return false };
+        let sender = primary.senders.iter().find(|it| it.to == *standby && it.streams);
+        let at = Position { end: sender.map_or(at.end, |it| it.flushed.max(at.end)), ..at };
+        let (bytes, ms) = (head.end.0.saturating_sub(at.end.0), self.behind_ms(at));
+        // Without a sender, the two positions come from reports of different ages.
+        bytes >= if sender.is_some() { UNSENT_BYTES } else { LAGGING_BYTES }
+            || bytes > 0 && ms >= BEHIND_MS
+            || bytes >= NOTABLE_BYTES && ms >= BEHIND_MS / 3
+    }
+
+    /// Whether `standby` has received noticeably more WAL than `other`.
+    pub fn is_ahead_of(&self, standby: &InstanceName, other: &InstanceName) -> bool {
+        let end = |name| self.seen(name).and_then(|it| it.position).map_or(0, |at| at.end.0);
+        end(standby).saturating_sub(end(other)) >= NOTABLE_BYTES
     }
 
     /// The standby through which `standby` receives the primary's WAL.

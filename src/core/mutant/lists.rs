@@ -164,7 +164,8 @@ impl Mutant {
 
     /// The facts without which the simulator finds an optimistic forecast
     /// (`tests/sim/databases/predictions.rs`).
-    pub const OF_THE_FORECAST: [Self; 5] = [
+    pub const OF_THE_FORECAST: [Self; 6] = [
+        Self::ForecastSeesLag,
         Self::ForecastSeesHosts,
         Self::ForecastSeesStreams,
         Self::ForecastSeesReplay,

@@ -370,7 +370,7 @@ impl World {
         if !self.net.joins(End::Instance(from), End::Instance(to)) {
             return;
         }
-        let upto = self.hosts[from].dir.wal.flushed;
+        let upto = self.hosts[from].dir.wal.flushed.min(self.link_limit(to));
         if self.hosts[to].server.as_ref().is_none_or(|it| it.run != to_run) {
             return;
         }

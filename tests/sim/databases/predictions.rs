@@ -111,6 +111,11 @@ impl World {
                 self.crash_server(last);
                 format!("the delayed standby {last} has restarted")
             }
+            7 => {
+                self.upkeep.slow_link =
+                    Some((standby, self.hosts[standby].dir.wal.flushed, self.now));
+                format!("the link to {standby} is slow")
+            }
             _ => "all instances run".to_owned(),
         }
     }
@@ -292,7 +297,9 @@ impl World {
             Some(_) if real.fate != said.fate || !is_expected => {
                 "another instance is the primary".to_owned()
             }
-            Some(_) if said.has_copy && !self.has_copy(false) => "no standby has a copy".to_owned(),
+            Some(_) if said.has_copy && trial.had_copy && !self.has_copy(false) => {
+                "no standby has a copy".to_owned()
+            }
             None if said.fate == Fate::Asks && real.fate == Fate::Stuck => {
                 "no approval was requested".to_owned()
             }

@@ -53,6 +53,8 @@ pub struct Upkeep {
     pub starts_fail_until: Time,
     /// This standby replays nothing beyond this position until then, and so cannot connect again.
     backlog: Option<(usize, usize, Time)>,
+    /// This standby had WAL up to this position at this time, and receives one record a second since.
+    pub slow_link: Option<(usize, usize, Time)>,
     /// The agent of this standby reports that it is delayed on purpose.
     pub delayed: Option<usize>,
     /// The count of acknowledged writes, and when it last rose.
@@ -162,6 +164,12 @@ impl World {
             };
             self.upkeep.excused_until = self.upkeep.excused_until.max(self.now + pause);
         }
+    }
+
+    /// The position up to which WAL can have reached this instance by now.
+    pub(super) fn link_limit(&self, i: usize) -> usize {
+        let slow = self.upkeep.slow_link.filter(|(of, ..)| *of == i);
+        slow.map_or(usize::MAX, |(_, from, since)| from + ((self.now - since) / SECOND) as usize)
     }
 
     pub(super) fn stall_replay(&mut self, standby: usize, until: Time) {

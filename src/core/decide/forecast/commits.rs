@@ -17,7 +17,7 @@ use super::event::{Coordinators, Event};
 use crate::agent::SILENT_MS;
 use crate::decide::health::Health;
 use crate::decide::replay::ReplayTime;
-use crate::decide::streams::{is_shut_out, lags};
+use crate::decide::streams::is_shut_out;
 use crate::id::InstanceName;
 use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
@@ -42,8 +42,10 @@ enum Readiness {
     After { ms: u64, replay_ms: u64 },
     /// It receives the WAL through a relay, which makes it a copy, but confirms nothing (D20).
     Relayed,
-    /// It runs, but the time is unknown for this reason.
-    Unknown(Reason),
+    /// It streams, and needs an unknown time to receive the WAL that it lacks.
+    CatchingUp,
+    /// It needs an unknown time for its replay, and cannot connect before.
+    Stalled,
     /// It is down, or does not stream. It may come back.
     Absent,
     /// The events stop it, or it is a delayed standby, which would stream only after its whole delay.
@@ -138,10 +140,29 @@ impl Survivors<'_> {
         }
     }
 
+    /// A standby is promoted only when it has the WAL that it lacks, which it may fetch from another standby.
+    pub fn catch_up_of(&self, name: &InstanceName) -> Result<Wait, Blocker> {
+        let health = &self.health;
+        let mut others = health.spec.instances.iter().map(|one| &one.name);
+        let has_source =
+            others.any(|one| one != name && !self.is_stopped(one) && !health.is_catching_up(one));
+        let is_planned = self.events.iter().any(|it| matches!(it, Event::Shutdown(_)));
+        match health.is_catching_up(name)
+            && (has_source || is_planned)
+            && !leaves_out(Mutant::ForecastSeesLag)
+        {
+            true => Err(Blocker {
+                why: reason!(blocked_by_lag, instance = name),
+                awaited: vec![name.clone()],
+            }),
+            false => Ok(Wait::default()),
+        }
+    }
+
     /// A standby of a primary that keeps running.
     fn unmoved(&self, name: &InstanceName) -> Readiness {
         let health = &self.health;
-        if let Some(unfit) = self.unfit(name, true) {
+        if let Some(unfit) = self.unfit(name, true, self.lags_more(name)) {
             return unfit;
         }
         let crashes = self.events.contains(&Event::Crash(name.clone()));
@@ -175,11 +196,12 @@ impl Survivors<'_> {
         }
         // Without a primary no standby streams, which says nothing against any of them.
         let should_stream = health.seen(health.primary).is_some_and(|it| it.run == Run::Primary);
-        self.unfit(name, should_stream).unwrap_or_else(|| self.after_replay(name, 0))
+        self.unfit(name, should_stream, health.is_catching_up(name))
+            .unwrap_or_else(|| self.after_replay(name, 0))
     }
 
     /// `None`: nothing speaks against counting on this standby.
-    fn unfit(&self, name: &InstanceName, should_stream: bool) -> Option<Readiness> {
+    fn unfit(&self, name: &InstanceName, should_stream: bool, lags: bool) -> Option<Readiness> {
         let health = &self.health;
         let is_leaving =
             health.seen(name).is_some_and(|it| it.condition(ConditionKind::HostStops).is_some());
@@ -195,7 +217,7 @@ impl Survivors<'_> {
         {
             return Some(self.missing(name));
         }
-        self.lags_more(name).then(|| Readiness::Unknown(reason!(blocked_by_lag, instance = name)))
+        (lags && !leaves_out(Mutant::ForecastSeesLag)).then_some(Readiness::CatchingUp)
     }
 
     fn missing(&self, name: &InstanceName) -> Readiness {
@@ -206,18 +228,17 @@ impl Survivors<'_> {
         if self.is_stopped(name) || is_delayed { Readiness::Gone } else { Readiness::Absent }
     }
 
-    /// Whether a standby is far behind, while the events stop an instance that is not. If all standbys lag,
-    /// the loss of one of them makes nothing worse.
+    /// Whether a standby is catching up, while the events stop an instance that has more WAL. If all standbys
+    /// lag equally, the loss of one of them makes nothing worse.
     fn lags_more(&self, name: &InstanceName) -> bool {
         let health = &self.health;
-        let is_behind =
-            |one| health.seen(health.primary).is_some_and(|it| lags(it, health.seen(one)));
+        let has_more = |one: &InstanceName| {
+            one == health.primary
+                || health.may_stream(one)
+                    && (!health.is_catching_up(one) || health.is_ahead_of(one, name))
+        };
         let mut names = health.spec.instances.iter().map(|one| &one.name);
-        is_behind(name)
-            && names.any(|one| {
-                self.is_stopped(one)
-                    && (one == health.primary || health.may_stream(one) && !is_behind(one))
-            })
+        health.is_catching_up(name) && names.any(|one| self.is_stopped(one) && has_more(one))
     }
 
     /// PostgreSQL opens a stream only when it has replayed all WAL on its disk.
@@ -228,7 +249,7 @@ impl Survivors<'_> {
             ReplayTime::Ms(replay_ms) => {
                 Readiness::After { ms: delay_ms.max(replay_ms), replay_ms }
             }
-            ReplayTime::Unknown => Readiness::Unknown(reason!(blocked_by_replay, instance = name)),
+            ReplayTime::Unknown => Readiness::Stalled,
         }
     }
 }
@@ -253,7 +274,7 @@ impl Standbys<'_> {
     /// The wanted standbys that are not ready, and could become so.
     pub fn awaited(&self, is_wanted: impl Fn(&InstanceName) -> bool) -> Vec<InstanceName> {
         let is_awaited = |(name, readiness): &(&&InstanceName, &Readiness)| match readiness {
-            Readiness::Unknown(_) | Readiness::Absent => is_wanted(name),
+            Readiness::CatchingUp | Readiness::Stalled | Readiness::Absent => is_wanted(name),
             Readiness::Gone => false,
             Readiness::After { .. } | Readiness::Relayed => {
                 is_wanted(name) && self.health.seen(name).is_none()
@@ -295,18 +316,23 @@ impl Standbys<'_> {
         let policy = view.state.policy_in_force(&spec.name);
         let (policy, peers) =
             (policy.as_ref().unwrap_or(&spec.policy), self.health.peers(self.primary, |_| true));
-        let enough = self.earliest(&peers, |ready| spec.are_enough(policy, self.primary, ready));
+        // The leader keeps each standby that streams in the set, even one that is far behind. Such a standby
+        // raises the number of required confirmations, and prevents that replication degrades.
+        let mut slow = peers.clone();
+        slow.retain(|name| self.readiness.get(name) == Some(&Readiness::CatchingUp));
+        let enough = self.earliest(&peers, |ready| {
+            let (required, _) = spec.acknowledgements(policy, self.primary, &(ready | &slow));
+            spec.are_enough(policy, self.primary, ready) && ready.len() >= required as usize
+        });
+        let degrades =
+            has_majority && policy.on_too_few_sync == TooFewSync::Degrade && slow.is_empty();
+        let degraded = Wait { ms: SET_CHANGE_MS, replay: None, degrades };
         // Only the coordinators can give the primary another sync set.
-        let degraded = Wait { ms: SET_CHANGE_MS, replay: None, degrades: true };
         match enough.filter(|_| has_majority) {
-            Some(wait)
-                if wait.ms > SET_CHANGE_MS && policy.on_too_few_sync == TooFewSync::Degrade =>
-            {
-                Ok(degraded)
-            }
+            Some(wait) if degrades && wait.ms > SET_CHANGE_MS => Ok(degraded),
             Some(wait) if self.reconnects && self.loses_none_of(&peers) => Ok(wait),
             Some(wait) => Ok(Wait { ms: wait.ms.max(SET_CHANGE_MS), ..wait }),
-            None if has_majority && policy.on_too_few_sync == TooFewSync::Degrade => Ok(degraded),
+            None if degrades => Ok(degraded),
             None => Err(self.blocker(&peers, reason!(blocked_by_sync_set))),
         }
     }
@@ -314,9 +340,8 @@ impl Standbys<'_> {
     /// Whether no member of the new sync set is expected to fail to connect. A grant leaves out the standbys
     /// that are gone.
     fn loses_none_of(&self, peers: &BTreeSet<InstanceName>) -> bool {
-        let fails = |name| {
-            matches!(self.readiness.get(name), Some(Readiness::Unknown(_) | Readiness::Absent))
-        };
+        let fails =
+            |name| matches!(self.readiness.get(name), Some(Readiness::Stalled | Readiness::Absent));
         !peers.iter().any(fails)
     }
 
@@ -372,7 +397,8 @@ impl Standbys<'_> {
     /// A standby that runs explains the wait better than `otherwise` does.
     fn blocker(&self, needed: &BTreeSet<InstanceName>, otherwise: Reason) -> Blocker {
         let unknown = needed.iter().find_map(|name| match self.readiness.get(name)? {
-            Readiness::Unknown(why) => Some(why.clone()),
+            Readiness::CatchingUp => Some(reason!(blocked_by_lag, instance = name)),
+            Readiness::Stalled => Some(reason!(blocked_by_replay, instance = name)),
             _ => None,
         });
         Blocker {

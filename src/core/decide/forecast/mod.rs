@@ -154,7 +154,9 @@ impl<'f> Forecaster<'f> {
             (forecast.fate, has_fenced, played.stalled().next())
         {
             forecast.blocker = Some(reason!(blocked_by_replay, instance));
-            forecast.awaited.push(instance.clone());
+        }
+        if matches!(forecast.fate, Fate::Asks | Fate::Stuck) && self.coordinators.have_majority() {
+            forecast.awaited = survivors.standbys_of(health.primary, true).awaited(|_| true);
         }
         match forecast.fate {
             Fate::Stays | Fate::Changes => self.add_writes(survivors, vacancy_ms, forecast),
@@ -216,6 +218,7 @@ impl<'f> Forecaster<'f> {
             if forecast.fate == Fate::Changes && !is_covered {
                 waits.push(survivors.replay_of(primary));
             }
+            waits.push(survivors.catch_up_of(primary));
             waits.push(standbys.wait(&self.coordinators, is_rpo_lifted));
             lacks_copy = lacks_copy.or((!standbys.has_copy()).then(|| standbys.awaited(|_| true)));
         }

@@ -66,6 +66,10 @@ pub fn may_shut_down<'s>(
         let (answer, remark) = match health {
             Ok(health) => health.may_shut_down(&instances, &mut forecaster),
             Err(_) if follows => (Answer::Safe, Some(reason!(stop_follows_source))),
+            // No wait would help, and the servers may be running under another manager.
+            Err(_) if !view.state.roles().contains_key(&spec.name) => {
+                (Answer::Pauses(reason!(stop_of_unmanaged)), None)
+            }
             Err(why) => (Answer::Waits(why), None),
         };
         let why = remark.filter(|_| answer == Answer::Safe).unwrap_or_else(|| answer.why());

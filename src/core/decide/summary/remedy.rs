@@ -97,7 +97,12 @@ impl Evidence<'_> {
         let service = &self.spec.name;
         let target = Health::of(self.view, service).ok().and_then(|health| {
             let others = self.spec.instances.iter().filter(|one| one.name != *health.primary);
-            self.preferred(others.filter(|one| health.can_switch(&one.name).is_ok()))
+            let is_ready = |name| {
+                health.can_switch(name).is_ok()
+                    && health.streams(name)
+                    && !health.is_catching_up(name)
+            };
+            self.preferred(others.filter(|one| is_ready(&one.name)))
         });
         if let Some(to) = target {
             let options = self.freeze_option();

@@ -11,7 +11,7 @@ use crate::decide::health::Health;
 use crate::decide::moves::plan::left;
 use crate::decide::roles::View;
 use crate::decide::voters::Voter;
-use crate::id::{Locality, NodeId, Nonce};
+use crate::id::{InstanceName, Locality, NodeId, Nonce};
 use crate::lease::skew::SkewVerdict;
 use crate::role::condition::{Condition, ConditionKind};
 use crate::role::{HoldPromise, RpoPromise};
@@ -214,4 +214,44 @@ fn an_area_is_needed_for_its_primary_for_a_hard_rpo_and_for_the_majority() {
     assert!(
         left(&area("us"), &view(&bench), &[])[0].ends_with("its commits would wait for a standby")
     );
+}
+
+/// The primary has written 20 MiB that these standbys have not received.
+fn with_slow_links(mode: Mode, slow: &[&str]) -> Bench {
+    let mut bench = Bench::established(spec(mode));
+    settle(&mut bench);
+    let is_slow = |who: &InstanceName| slow.contains(&who.as_str());
+    for who in ALL.into_iter().filter(|who| !is_slow(&name(who))) {
+        bench.says(who, |seen| {
+            seen.position.as_mut().unwrap().end.0 += 20 * MIB;
+            let quick = seen.senders.iter_mut().filter(|it| !is_slow(&it.to));
+            quick.for_each(|it| it.flushed.0 += 20 * MIB);
+        });
+    }
+    bench
+}
+
+#[test]
+fn a_stop_waits_for_a_standby_that_is_catching_up() {
+    let bench = with_slow_links(Mode::Quorum, &["c"]);
+    for host in ["h0", "h1"] {
+        let said = &may_reboot(&bench, host, "n1 n2 n3")[0];
+        assert!(
+            said.starts_with("waits") && said.ends_with("needs c to stream and keep up"),
+            "{said}"
+        );
+    }
+    assert!(may_reboot(&bench, "h2", "n1 n2 n3")[0].starts_with("safe"));
+    assert!(
+        forecast(&bench, Event::Kill(name("b"))).to_string().ends_with("until c has caught up")
+    );
+    let both = with_slow_links(Mode::Lease, &["b", "c"]);
+    assert!(may_reboot(&both, "h0", "n1 n2 n3")[0].starts_with("waits"));
+    assert!(may_reboot(&both, "h1", "n1 n2 n3")[0].starts_with("safe"), "c is no worse than b");
+}
+
+#[test]
+fn a_service_without_agents_is_an_unknown_that_an_operator_can_accept() {
+    let bench = Bench::declared(spec(Mode::Quorum), FEATURE_LEVEL);
+    assert!(may_reboot(&bench, "h0", "n1 n2 n3")[0].starts_with("pauses: no agent"));
 }
