@@ -16,7 +16,7 @@ use regent_core::decide::voters::Voter;
 use regent_core::id::{Epoch, InstanceName, Locality, NodeId};
 use regent_core::lease::skew::SkewVerdict;
 use regent_core::mutant::{self, Mutant};
-use regent_core::spec::{AskBefore, CoordinatorLoss, Mode, OnViolation, Scope};
+use regent_core::spec::{AskBefore, CoordinatorLoss, Mode, OnViolation, Scope, SyncScope};
 use regent_core::state::moves::Area;
 use regent_core::state::permits::Answer;
 use regent_core::time::WallMs;
@@ -111,7 +111,8 @@ impl World {
                 self.crash_server(last);
                 format!("the delayed standby {last} has restarted")
             }
-            7 => {
+            // If each commit waited for that link, the service would be all but down before the event.
+            7 if self.plan.scope != SyncScope::Regions => {
                 self.upkeep.slow_link =
                     Some((standby, self.hosts[standby].dir.wal.flushed, self.now));
                 format!("the link to {standby} is slow")

@@ -286,7 +286,7 @@ impl Standbys<'_> {
     /// How long commits wait for their standbys.
     pub fn wait(&self, coordinators: &Coordinators, is_rpo_lifted: bool) -> Result<Wait, Blocker> {
         let has_majority = coordinators.have_majority();
-        let for_sync = self.wait_for_sync_set(has_majority)?;
+        let for_sync = self.wait_for_sync_set(coordinators)?;
         let rpo_ms = self.health.spec.policy.placement.hard_rpo_ms();
         let Some(rpo_ms) =
             rpo_ms.filter(|_| !is_rpo_lifted && !leaves_out(Mutant::ForecastSeesRpo))
@@ -301,7 +301,8 @@ impl Standbys<'_> {
         names.all(|name| self.readiness.get(name) == Some(&Readiness::NOW))
     }
 
-    fn wait_for_sync_set(&self, has_majority: bool) -> Result<Wait, Blocker> {
+    fn wait_for_sync_set(&self, coordinators: &Coordinators) -> Result<Wait, Blocker> {
+        let has_majority = coordinators.have_majority();
         let Health { view, spec, role, .. } = self.health;
         if spec.policy.mode == Mode::Lease {
             return Ok(Wait::default());
@@ -320,6 +321,11 @@ impl Standbys<'_> {
         // raises the number of required confirmations, and prevents that replication degrades.
         let mut slow = peers.clone();
         slow.retain(|name| self.readiness.get(name) == Some(&Readiness::CatchingUp));
+        // A grant leaves out a standby whose agent is just changing its coordinator. The first set of the new
+        // primary may then depend on the slow standby alone.
+        if self.reconnects && !slow.is_empty() && !coordinators.stopped.is_empty() {
+            return Err(self.blocker(&slow, reason!(blocked_by_sync_set)));
+        }
         let enough = self.earliest(&peers, |ready| {
             let (required, _) = spec.acknowledgements(policy, self.primary, &(ready | &slow));
             spec.are_enough(policy, self.primary, ready) && ready.len() >= required as usize
