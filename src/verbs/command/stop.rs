@@ -17,6 +17,10 @@ use crate::error::{CliError, Kind, Outcome};
 
 const LOOK_EVERY: Duration = Duration::from_millis(300);
 
+/// A standby on a slow link looks current for a moment after a burst of writes, so one good answer is not
+/// enough.
+const CONFIRMED_FOR: Duration = Duration::from_secs(2);
+
 /// The costs of a stop, the lesser one first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Cost {
@@ -57,9 +61,14 @@ pub async fn wait(
     allowed: Option<Cost>,
     within: Duration,
 ) -> Outcome {
-    let (began, mut told) = (Instant::now(), Vec::new());
+    let (began, mut told, mut allowed_since) = (Instant::now(), Vec::new(), None);
     loop {
+        let since = allowed_since.take().unwrap_or_else(Instant::now);
         let waits_for = match target.check(cluster).await {
+            Ok(answer) if is_allowed(&answer, allowed) && since.elapsed() < CONFIRMED_FOR => {
+                allowed_since = Some(since);
+                told.clone()
+            }
             Ok(answer) if began.elapsed() >= within || worst(&answer) != Stop::Waits => {
                 return target.conclude(context, &answer, allowed);
             }
@@ -83,6 +92,15 @@ fn worst(answer: &CheckShutdownResponse) -> Stop {
     let order = [Stop::Other, Stop::Waits, Stop::Pauses, Stop::Unprotected];
     let found = order.into_iter().find(|stop| answer.verdicts.iter().any(|it| it.stop() == *stop));
     found.unwrap_or(Stop::Safe)
+}
+
+fn is_allowed(answer: &CheckShutdownResponse, allowed: Option<Cost>) -> bool {
+    match worst(answer) {
+        Stop::Safe => true,
+        Stop::Unprotected => allowed >= Some(Cost::Unprotected),
+        Stop::Pauses => allowed >= Some(Cost::Pause),
+        Stop::Waits | Stop::Other => false,
+    }
 }
 
 fn text(verdict: &Verdict) -> &str {
@@ -146,13 +164,7 @@ impl Target<'_> {
         allowed: Option<Cost>,
     ) -> Outcome {
         let stop = worst(answer);
-        let cost = match stop {
-            Stop::Safe => None,
-            Stop::Unprotected => Some(Cost::Unprotected),
-            Stop::Pauses => Some(Cost::Pause),
-            Stop::Waits | Stop::Other => return Err(self.refusal(answer)),
-        };
-        if cost > allowed {
+        if !is_allowed(answer, allowed) {
             return Err(self.refusal(answer));
         }
         let lines = self.lines(answer, |_| true);
@@ -202,6 +214,8 @@ impl Target<'_> {
         let culprit =
             answer.verdicts.iter().find(|it| it.stop() == stop).cloned().unwrap_or_default();
         let service = &culprit.service;
+        let could_switch_over = culprit.has_primary
+            && culprit.why.as_ref().is_some_and(|why| why.code == "stop_of_primary");
         let hint = match (stop, self) {
             (Stop::Other | Stop::Safe, _) => {
                 "upgrade the coordinators and this program to the same release".to_owned()
@@ -211,7 +225,7 @@ impl Target<'_> {
             }
             (Stop::Waits, _) => format!("`regent status {service}` says more"),
             (Stop::Pauses, Self::Instance { .. })
-                if culprit.has_primary && !answer.host.is_empty() =>
+                if could_switch_over && !answer.host.is_empty() =>
             {
                 format!(
                     "before a reboot, ask `regent wait --can-reboot {}`. Otherwise run \
@@ -219,7 +233,7 @@ impl Target<'_> {
                     answer.host
                 )
             }
-            (Stop::Pauses, Self::Instance { .. }) if culprit.has_primary => {
+            (Stop::Pauses, Self::Instance { .. }) if could_switch_over => {
                 format!("run `regent switchover {service}` first, or add `--allow pause`")
             }
             (Stop::Pauses, _) => "add `--allow pause` to accept that".to_owned(),

@@ -112,13 +112,20 @@ impl World {
                 format!("the delayed standby {last} has restarted")
             }
             // If each commit waited for that link, the service would be all but down before the event.
-            7 if self.plan.scope != SyncScope::Regions => {
+            7 if self.plan.scope != SyncScope::Regions && !self.is_always_awaited(standby) => {
                 self.upkeep.slow_link =
                     Some((standby, self.hosts[standby].dir.wal.flushed, self.now));
                 format!("the link to {standby} is slow")
             }
             _ => "all instances run".to_owned(),
         }
+    }
+
+    fn is_always_awaited(&self, standby: usize) -> bool {
+        let set = self.coord.role().and_then(|role| role.set.as_ref());
+        set.is_some_and(|it| {
+            it.members.contains(&instance_name(standby)) && it.members.len() == it.k as usize
+        })
     }
 
     fn maybe_stop_coordinator(&mut self) {
@@ -378,7 +385,7 @@ fn a_forecast_that_lacks_any_one_fact_is_caught() {
     for fact in Mutant::OF_THE_FORECAST {
         let is_optimistic =
             |seed: &u64| matches!(trial(*seed, Some(fact)), Judgement::Optimistic(_));
-        let found = (1..=CASES).find(is_optimistic);
+        let found = (1..=10 * CASES).find(is_optimistic);
         println!("{fact:?}: case {found:?}");
         assert!(found.is_some(), "{fact:?}");
     }

@@ -169,6 +169,11 @@ impl<'f> Forecaster<'f> {
                 }
             }
             Fate::Stuck if forecast.blocker.is_some() => {}
+            Fate::Stuck
+                if health.spec.instances.len() == 1 && survivors.is_stopped(health.primary) =>
+            {
+                forecast.blocker = Some(reason!(blocked_without_standby));
+            }
             Fate::Stuck => forecast.blocker = Some(why_stuck(&forecast.plan)),
         }
     }

@@ -203,10 +203,17 @@ impl Health<'_> {
             return (by_log, Some(reason!(stop_of_idle, instances = stopped)));
         }
         let forecast = forecaster.of(&self.spec.name);
+        // The log's check does not know that `degrade` ends the pause.
+        let by_log = if forecast.degrades { Answer::Safe } else { by_log };
         let answer = by_log.or_stricter(self.judge(stopped, &forecast));
         let Some(pause_ms) = forecast.pause_ms else { return (answer, None) };
         if forecast.fate == Fate::Stays {
-            return (answer, forecast.caveat().map(|why| reason!(stop_in_doubt, why)));
+            let mut others = self.spec.instances.iter().map(|one| &one.name);
+            let has_current = others.any(|one| {
+                !stopped.contains(one) && self.streams(one) && !self.is_catching_up(one)
+            });
+            let caveat = forecast.caveat().or((!has_current).then(|| reason!(caveat_copies_lag)));
+            return (answer, caveat.map(|why| reason!(stop_in_doubt, why)));
         }
         let (to, time) = (forecast.primaries_text(), about(pause_ms));
         let cost = match &forecast.doubt {

@@ -247,11 +247,23 @@ fn a_stop_waits_for_a_standby_that_is_catching_up() {
     );
     let both = with_slow_links(Mode::Lease, &["b", "c"]);
     assert!(may_reboot(&both, "h0", "n1 n2 n3")[0].starts_with("waits"));
-    assert!(may_reboot(&both, "h1", "n1 n2 n3")[0].starts_with("safe"), "c is no worse than b");
+    assert!(
+        may_reboot(&both, "h1", "n1 n2 n3")[0]
+            .starts_with("safe: the stop does no harm, but the other"),
+        "c is no worse than b"
+    );
 }
 
 #[test]
 fn a_service_without_agents_is_an_unknown_that_an_operator_can_accept() {
     let bench = Bench::declared(spec(Mode::Quorum), FEATURE_LEVEL);
     assert!(may_reboot(&bench, "h0", "n1 n2 n3")[0].starts_with("pauses: no agent"));
+}
+
+#[test]
+fn the_last_synchronous_standby_costs_protection_and_no_pause_if_replication_may_degrade() {
+    let mut spec = over_regions(SyncScope::Region);
+    spec.policy.on_too_few_sync = crate::spec::TooFewSync::Degrade;
+    let said = may_reboot(&Bench::established(spec), "h1", "n1 n2 n3");
+    assert_eq!(said, ["unprotected: commits would no longer wait for a synchronous standby"]);
 }
