@@ -39,7 +39,7 @@ Neither reserves anything, so take one host at a time.
 
 Examples:
   regent wait
-  regent wait --can-reboot db2 && ssh db2 reboot
+  regent wait --can-reboot db2
   regent wait orders --can-stop pg2
   regent wait orders --within 1h   # a new standby copies the data
 ")]

@@ -103,7 +103,7 @@ fn the_only_candidate_gets_more_time_for_its_start_with_each_grant() {
 fn silence_candidate(bench: &mut Bench, refused: bool) -> u64 {
     let (holder, began) = (bench.holder().to_owned(), bench.now);
     let others = Vec::from_iter(ALL.into_iter().filter(|who| *who != holder));
-    let sight = Sight { instance: name(&holder), answered_ms: Some(9_000), refused, tried_ms: 0 };
+    let sight = Sight { instance: name(&holder), answered_ms: Some(5_000), refused, tried_ms: 0 };
     for who in &others {
         bench.says(who, |seen| (seen.receiver, seen.sights) = (None, vec![sight.clone()]));
     }

@@ -337,7 +337,7 @@ impl Bench {
             sights: others
                 .map(|(other, sim)| Sight {
                     instance: name(other),
-                    answered_ms: Some(if sim.cut { 10_000 } else { 0 }),
+                    answered_ms: Some(if sim.cut { 5_000 } else { 0 }),
                     refused: !sim.cut && sim.world.run == Run::Down,
                     tried_ms: 0,
                 })
