@@ -59,10 +59,13 @@ impl<'v> Health<'v> {
     /// Whether a standby needs a noticeable time to receive the WAL that it lacks. That time is unknown: on a
     /// slow link, a few MiB can take a minute.
     pub fn is_catching_up(&self, standby: &InstanceName) -> bool {
-        let (primary, own) = (self.seen(self.primary), self.seen(standby));
-        let Some((primary, at)) = primary.zip(own.and_then(|it| it.position)) else { return false };
+        let Some(primary) = self.seen(self.primary) else { return false };
         let Some(head) = primary.position else { return false };
         let sender = primary.senders.iter().find(|it| it.to == *standby && it.streams);
+        // The primary measures the stream even if the standby's agent is down or cannot query its server.
+        let own = self.seen(standby).and_then(|it| it.position);
+        let by_sender = sender.map(|it| Position { end: it.flushed, ..head });
+        let Some(at) = own.or(by_sender) else { return false };
         let at = Position { end: sender.map_or(at.end, |it| it.flushed.max(at.end)), ..at };
         let (bytes, ms) = (head.end.0.saturating_sub(at.end.0), self.behind_ms(at));
         // Without a sender, the two positions come from reports of different ages.

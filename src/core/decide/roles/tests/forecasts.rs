@@ -267,3 +267,10 @@ fn the_last_synchronous_standby_costs_protection_and_no_pause_if_replication_may
     let said = may_reboot(&Bench::established(spec), "h1", "n1 n2 n3");
     assert_eq!(said, ["unprotected: commits would no longer wait for a synchronous standby"]);
 }
+
+#[test]
+fn a_standby_that_reports_no_position_is_judged_by_the_stream_of_the_primary() {
+    let mut bench = with_slow_links(Mode::Quorum, &["c"]);
+    bench.says("c", |seen| seen.position = None);
+    assert!(may_reboot(&bench, "h1", "n1 n2 n3")[0].starts_with("waits"));
+}
