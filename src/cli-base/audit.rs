@@ -12,19 +12,19 @@ pub async fn stream(
     request: v1::ListAuditRequest,
     mut each: impl FnMut(v1::AuditRecord) -> Outcome,
 ) -> Outcome {
-    let what = "read the audit chain";
+    let what = "read the audit log";
     let mut records = cluster.stream(what, method::LIST_AUDIT, &request).await?;
     loop {
         match records.message().await {
             Ok(Some(record)) => each(record)?,
             Ok(None) => return Ok(()),
-            Err(status) => return Err(from_status(what, "the node", &status)),
+            Err(status) => return Err(from_status(what, "the coordinator", &status)),
         }
     }
 }
 
 pub async fn head(cluster: &Cluster) -> Outcome<v1::AuditHeadResponse> {
     cluster
-        .call("read the head of the audit chain", method::AUDIT_HEAD, &v1::AuditHeadRequest {})
+        .call("read the head of the audit log", method::AUDIT_HEAD, &v1::AuditHeadRequest {})
         .await
 }

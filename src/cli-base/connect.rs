@@ -68,15 +68,19 @@ impl Settings {
             }
             (cert, key, ca) => {
                 let missing = [
-                    (endpoints.is_empty(), "--endpoints (REGENT_ENDPOINTS): which nodes to ask"),
+                    (
+                        endpoints.is_empty(),
+                        "--endpoints (REGENT_ENDPOINTS): the addresses of the coordinators",
+                    ),
                     (cert.is_none(), "--cert (REGENT_CERT): the certificate that identifies you"),
-                    (key.is_none(), "--key (REGENT_KEY): its private key"),
-                    (ca.is_none(), "--ca (REGENT_CA): the authority that signed the nodes"),
+                    (key.is_none(), "--key (REGENT_KEY): the private key of your certificate"),
+                    (ca.is_none(), "--ca (REGENT_CA): the CA certificate of the cluster"),
                 ];
-                let error = CliError::usage("not enough is known to reach a cluster").hint(
-                    "put them into a file and give it as --config (REGENT_CONFIG); for a lab use \
-                     `regent lab exec --dir D -- <verb>`",
-                );
+                let error = CliError::usage("the settings to connect to a cluster are incomplete")
+                    .hint(
+                        "pass these options, or put them in a file and pass it with --config \
+                     (REGENT_CONFIG); for a lab use `regent lab exec --dir D -- <command>`",
+                    );
                 Err(missing
                     .into_iter()
                     .filter(|(absent, _)| *absent)
@@ -115,9 +119,8 @@ impl Cluster {
         let dialer = Dialer::new(&settings)?;
         let options = ClientOptions { timeout: settings.timeout, ..ClientOptions::default() };
         let client = match Client::new(&settings.endpoints, Arc::clone(&dialer.tls), options) {
-            Err(OpenError::Address(bad)) => {
-                Err(&bad).or_usage(|| format!("{:?} is no endpoint", bad.address))
-            }
+            Err(OpenError::Address(bad)) => Err(&bad)
+                .or_usage(|| format!("{:?} is not a valid endpoint (HOST:PORT)", bad.address)),
             client => client.or_usage(|| "cannot use these endpoints".to_owned()),
         }?
         .in_turn();
@@ -282,7 +285,7 @@ impl Cluster {
 }
 
 fn no_time(what: &str) -> CliError {
-    CliError::unreachable(format!("cannot {what}")).because("0ns is too short a --timeout")
+    CliError::unreachable(format!("cannot {what}")).because("--timeout must be greater than zero")
 }
 
 /// A call that was repeated until its time was up has reached no node, even if overloaded nodes answered.
@@ -313,9 +316,10 @@ impl Dialer {
             trust: settings.trust_domain.clone(),
         };
         let tls = Tls::load(files).map_err(|error| {
-            CliError::usage("cannot use these certificates")
-                .caused_by(error)
-                .hint("check --cert, --key and --ca; `regent pki show FILE` says what a file holds")
+            CliError::usage("cannot use these certificates").caused_by(error).hint(
+                "check --cert, --key and --ca; `regent pki show FILE` shows what a file \
+                     contains",
+            )
         })?;
         Ok(Self { tls, options: ChannelOptions::default() })
     }
@@ -331,7 +335,7 @@ impl Dialer {
     /// The endpoint is no `host:port`.
     pub fn channel(&self, endpoint: &str) -> Outcome<Channel> {
         connect_lazy(endpoint, Arc::clone(&self.tls), ExpectPeer::AnyNode, self.options)
-            .or_usage(|| format!("{endpoint:?} is no endpoint"))
+            .or_usage(|| format!("{endpoint:?} is not a valid endpoint (HOST:PORT)"))
     }
 }
 
@@ -347,36 +351,38 @@ pub fn from_status(what: &str, endpoint: &str, status: &Status) -> CliError {
     let error = match status.code() {
         Code::Unavailable | Code::Cancelled => {
             CliError::unreachable(what).because(format!("{endpoint}: {message}")).hint(
-                "see `regent status`. Nodes answer no request without a majority, and none with \
-                 an expired or denied certificate",
+                "see `regent status`. Coordinators do not answer if they have lost their \
+                 majority, or if your certificate has expired or is denied",
             )
         }
         Code::DeadlineExceeded => {
             CliError::unreachable(what).because(format!("{endpoint}: {message}")).hint(
-                "see whether `regent status` shows a leader, or raise --timeout. If you asked for a \
-                 change, it may have happened: look before you repeat it",
+                "see whether `regent status` shows a leader, or raise --timeout. If you \
+                 requested a change, it may have been applied: check before you retry",
             )
         }
         Code::Unknown => {
             CliError::unreachable(what).because(format!("{endpoint}: {message}")).hint(
-                "the node may have refused your certificate: check --cert, --ca and --trust-domain \
-             against the node's log",
+                "the coordinator may have refused your certificate: check --cert, --ca and \
+                 --trust-domain against the coordinator's log",
             )
         }
         Code::InvalidArgument => CliError::usage(what).because(message),
-        Code::PermissionDenied | Code::Unauthenticated => CliError::refused(what)
-            .because(message)
-            .hint("use the certificate of a role that has this right; the attempt was recorded"),
+        Code::PermissionDenied | Code::Unauthenticated => {
+            CliError::refused(what).because(message).hint(
+                "use the certificate of a role that has this permission; the attempt was recorded",
+            )
+        }
         Code::NotFound => CliError::refused(what).because(message),
         Code::Aborted | Code::AlreadyExists => CliError::refused(what)
             .because(message)
-            .hint("it was changed meanwhile: read it again, then decide again"),
+            .hint("it was changed in the meantime: check its current state before you retry"),
         Code::FailedPrecondition | Code::ResourceExhausted | Code::OutOfRange => {
             CliError::refused(what).because(message)
         }
         Code::Unimplemented => CliError::internal(what)
-            .because(format!("{endpoint} does not know this request"))
-            .hint("it runs another version of Regent, or is no Regent node"),
+            .because(format!("{endpoint} does not support this request"))
+            .hint("it runs another version of Regent, or is not a Regent coordinator"),
         code => CliError::internal(what).because(format!("{endpoint}: {code:?}: {message}")),
     };
     with_details(error, status)

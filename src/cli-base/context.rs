@@ -14,7 +14,7 @@ use crate::render::{Destination, Format, Output};
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Global options")]
 pub struct Globals {
-    /// Nodes to ask, any of them: host:port, separated by commas
+    /// Addresses of one or more coordinators, separated by commas
     #[arg(
         long,
         global = true,
@@ -29,23 +29,23 @@ pub struct Globals {
     /// Private key (PEM) of --cert
     #[arg(long, global = true, env = "REGENT_KEY", value_name = "FILE", hide_env_values = true)]
     pub key: Option<PathBuf>,
-    /// Certificate authorities (PEM) that the nodes must be signed by
+    /// CA certificates (PEM) that verify the coordinators
     #[arg(long, global = true, env = "REGENT_CA", value_name = "FILE")]
     pub ca: Option<PathBuf>,
-    /// Trust domain of the cluster [default: the one of --cert]
+    /// Trust domain of the cluster [default: taken from --cert]
     #[arg(long, global = true, env = "REGENT_TRUST_DOMAIN", value_name = "NAME")]
     pub trust_domain: Option<String>,
     /// File with the options above, so that you need not repeat them
     #[arg(long, global = true, env = "REGENT_CONFIG", value_name = "CLIENT.TOML")]
     pub config: Option<PathBuf>,
-    /// How results are printed
+    /// Output format
     #[arg(short, long, global = true, default_value = "table", value_name = "FORMAT",
           value_parser = clap::value_parser!(Format).map(Destination::Format))]
     pub output: Destination,
-    /// How long one request may take, retries included: 500ms, 10s, 1m
+    /// Time limit for one request, including retries: 500ms, 10s, 1m
     #[arg(long, global = true, default_value = "10s", value_parser = crate::duration::parse)]
     pub timeout: Duration,
-    /// Say more on stderr; twice for everything
+    /// Log more detail to stderr; repeat for full detail
     #[arg(short, long, global = true, action = clap::ArgAction::Count)]
     pub verbose: u8,
 }

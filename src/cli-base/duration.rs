@@ -11,7 +11,8 @@ use std::time::Duration;
 pub fn parse(text: &str) -> Result<Duration, String> {
     let wrong = || {
         format!(
-            "{text:?} is no duration; write a whole number and a unit: 250ms, 3s, 2m, 1h, 1h30m"
+            "{text:?} is not a valid duration; write a whole number and a unit: 250ms, 3s, 2m, \
+             1h, 1h30m"
         )
     };
     let mut units =

@@ -69,7 +69,7 @@ pub struct Origin {
 impl Origin {
     /// Asks a node. A report is of use without the answer, so a failure is no error.
     pub async fn of(cluster: &Cluster) -> Self {
-        let status = cluster.call("ask for the status", method::STATUS, &v1::StatusRequest {});
+        let status = cluster.call("read the cluster status", method::STATUS, &v1::StatusRequest {});
         let Ok(status) = status.await else { return Self::default() };
         Self { cluster: Some(status.cluster), version: status.node.map(|node| node.version) }
     }

@@ -51,13 +51,15 @@ pub(super) fn table(seen: &v1::ExplainResponse, old: Option<&str>, chosen: &str)
         let compared = || compare(data, own, position(chosen), is_old);
         let is_empty = data == Data::Volatile && own.map(Extent::of) == Some(Extent::Empty);
         let why = match &one.row {
-            _ if name == chosen && !is_heard => "chosen, but does not report now".to_owned(),
+            _ if name == chosen && !is_heard => "chosen, but is not reporting now".to_owned(),
             _ if name == chosen && is_empty => "chosen, but is EMPTY".to_owned(),
             _ if name == chosen => "chosen".to_owned(),
             _ if is_old && !is_heard => continue,
-            _ if !is_heard => "does not report".to_owned(),
+            _ if !is_heard => "is not reporting".to_owned(),
             // The position of a stalled primary is that of its last answer.
-            _ if is_old && is_stalled(one) => "does not answer, and may have more data".to_owned(),
+            _ if is_old && is_stalled(one) => {
+                "is not responding, and may have more data".to_owned()
+            }
             Some(row) if !row.quarantined.is_empty() => "quarantined".to_owned(),
             _ if one.priority == 0 => format!("priority 0; {}", compared()),
             _ => compared().to_owned(),
@@ -106,9 +108,9 @@ fn compare(
 ) -> &'static str {
     use Ordering::{Equal, Greater, Less};
     let (own, chosen) = match (own, chosen) {
-        _ if data == Data::Nothing => return "comes later by region, priority or name",
+        _ if data == Data::Nothing => return "ranks lower by region, priority or name",
         (None, _) => return "has not reported a position yet, and may have more data",
-        (_, None) => return "cannot be compared: the chosen one reports no position",
+        (_, None) => return "cannot be compared: the chosen instance reports no position",
         (Some(own), Some(chosen)) => (own, chosen),
     };
     if data == Data::Volatile {
@@ -130,10 +132,10 @@ fn compare(
     };
     match order {
         Greater if is_old || data == Data::LastCopies => "has more WAL, which a rewind discards",
-        Greater => "has more WAL, which is lost unless the chosen one can fetch it",
+        Greater => "has more WAL, which is lost unless the chosen instance fetches it",
         Less => "has less WAL",
         Equal if is_old => "has the same WAL",
-        Equal => "has the same WAL, and comes later by region, priority or name",
+        Equal => "has the same WAL, and ranks lower by region, priority or name",
     }
 }
 
@@ -163,7 +165,7 @@ mod tests {
         let fact = Some(v1::Fact { observation: Some(seen), ..Default::default() });
         let instances = vec![v1::InstanceView { instance: "a".into(), fact, ..Default::default() }];
         let text = table(&v1::ExplainResponse { instances, ..Default::default() }, Some("a"), "b");
-        assert!(text.to_string().contains("does not answer, and may have more data"), "{text}");
+        assert!(text.to_string().contains("is not responding, and may have more data"), "{text}");
     }
 
     #[test]
@@ -174,7 +176,7 @@ mod tests {
             ([(0, 1, 0), (0, 0, 0), (0, 0, 0)], "chosen, but is EMPTY", "0/"),
             ([(7, 90, 0), (7, 10, 0), (5, 10, 0)], "has older data", "same"),
             ([(7, 90, 2), (7, 10, 2), (5, 10, 1)], "which a rewind discards", "same"),
-            ([(7, 5, 2), (7, 10, 2), (7, 20, 2)], "unless the chosen one can fetch", "first"),
+            ([(7, 5, 2), (7, 10, 2), (7, 20, 2)], "unless the chosen instance", "first"),
         ] {
             let text = rows(positions);
             assert!(text.contains(wanted) && !text.contains(unwanted), "{text}");

@@ -100,7 +100,7 @@ pub fn as_json(drill: &v1::Drill) -> Value {
 /// One line for each drill.
 pub fn table(drills: &[v1::Drill]) -> Table {
     let mut table =
-        Table::new(["drill", "name", "service", "asked", "state", "rto", "rpo", "reason"]);
+        Table::new(["drill", "name", "service", "requested", "state", "rto", "rpo", "reason"]);
     for drill in drills {
         let (plan, (rto, rpo)) = (drill.plan.clone().unwrap_or_default(), figures(drill));
         let asked = text::second(drill.time.unwrap_or_default().from_ms);
@@ -217,7 +217,7 @@ fn comparison(drill: &v1::Drill, earlier: &[&v1::Drill]) -> Section {
     });
     Section::new(
         "Earlier runs",
-        [Block::table(["Drill", "Asked", "Outcome", "RTO", "RPO", "Approvers"], rows)],
+        [Block::table(["Drill", "Requested", "Outcome", "RTO", "RPO", "Approval wait"], rows)],
     )
 }
 
@@ -237,7 +237,9 @@ fn summary(drill: &v1::Drill, plan: &v1::DrillPlan, is_restore: bool) -> Vec<Str
     }
     if let Some(ms) = figures(drill).0.filter(|_| !is_restore) {
         all.push(format!("The longest time without a write was {}.", length(ms)));
-        all.extend(drill.approval_ms.map(|ms| format!("Approvers took {}.", length(ms))));
+        all.extend(
+            drill.approval_ms.map(|ms| format!("The wait for approval took {}.", length(ms))),
+        );
         all.push(match drill.measured.as_ref().and_then(|it| it.lost_rows) {
             None => "Lost rows have not been counted.".to_owned(),
             Some(0) => "No acknowledged row was lost.".to_owned(),
@@ -245,7 +247,10 @@ fn summary(drill: &v1::Drill, plan: &v1::DrillPlan, is_restore: bool) -> Vec<Str
         });
     }
     if !drill.stranded.is_empty() {
-        all.push(format!("The primary is not at home on {}: {}.", drill.home, drill.stranded));
+        all.push(format!(
+            "The primary has not moved back to {}, where the drill started: {}.",
+            drill.home, drill.stranded
+        ));
     }
     all
 }
@@ -269,7 +274,7 @@ fn headline(drill: &v1::Drill, targets: v1::RecoveryTargets, is_restore: bool) -
     let lost = seen.lost_rows.map_or("not counted".to_owned(), |rows| rows.to_string());
     vec![
         figure("RTO", "longest time without a write", rto, targets.rto_ms),
-        figure("RPO", "longest time of lost writes", rpo, targets.rpo_ms),
+        figure("RPO", "longest span of lost writes", rpo, targets.rpo_ms),
         Figure::new("Lost rows", lost, format!("of {} acknowledged", seen.acked)),
     ]
 }
@@ -294,8 +299,9 @@ fn event(taken: &v1::drill::Taken) -> Event {
 fn probe(drill: &v1::Drill) -> Section {
     let seen = drill.measured.clone().unwrap_or_default();
     let attempts = format!(
-        "The probe is a client that writes one row after another: {} acknowledged, {} failed. It \
-         retries quickly during an outage, so the guard below counts time, and not attempts.",
+        "The probe is a client that writes one row after another: {} acknowledged, {} failed. \
+         It retries quickly during an outage, so the error guard below measures time instead of \
+         attempts.",
         count(seen.acked, "write"),
         count(seen.failed, "attempt"),
     );
@@ -310,8 +316,9 @@ fn probe(drill: &v1::Drill) -> Section {
         [name.to_owned(), meaning.to_owned(), unit(limit), unit(worst)]
     });
     let guards = Block::table(["Guard", "Meaning", "Aborts above", "Worst"], rows);
-    let waits =
-        drill.approval_ms.map(|_| " The probe's guards leave out the time that approvers took.");
+    let waits = drill
+        .approval_ms
+        .map(|_| " The probe's guards exclude the time spent waiting for approval.");
     Section::new("Probe and guards", [Block::Text(attempts + waits.unwrap_or_default()), guards])
 }
 
@@ -323,10 +330,10 @@ fn details(drill: &v1::Drill, plan: &v1::DrillPlan) -> Section {
         ("Service", plan.service.clone()),
         ("Plan", steps(plan).join("; ")),
         ("Window", plan.window.as_ref().map(text::weekly).unwrap_or_default()),
-        ("Asked", format!("{} by {}", date(time.from_ms), drill.by)),
+        ("Requested", format!("{} by {}", date(time.from_ms), drill.by)),
         ("Ended", over(date(time.until_ms))),
-        ("Home", drill.home.clone()),
-        ("Audit chain", over(format!("revisions {} to {}", drill.id, drill.ended_revision))),
+        ("Original primary", drill.home.clone()),
+        ("Audit log", over(format!("revisions {} to {}", drill.id, drill.ended_revision))),
         ("Hash", drill.hash.clone()),
     ]);
     Section::new("Drill record", [facts])

@@ -59,7 +59,9 @@ pub fn overview(all: &[ServiceHealth]) -> String {
     let outage_count = all.iter().take(MAX_DESCRIBED).filter(|it| is_outage(it)).count();
     parts.insert(outage_count, table.to_string());
     if let more @ 1.. = all.len().saturating_sub(MAX_DESCRIBED) {
-        parts.push(format!("{more} more services have notes: regent status SERVICE\n"));
+        parts.push(format!(
+            "{more} more services have problems or notes; see regent status SERVICE\n"
+        ));
     }
     parts.join("\n")
 }
@@ -151,7 +153,7 @@ pub fn headline(it: &ServiceHealth) -> String {
     match it.writes() {
         Some(Writes::Ok) => format!("{} takes writes.", it.service),
         Some(Writes::Follows) => {
-            format!("{} follows an outside primary, and takes no writes.", it.service)
+            format!("{} replicates from an external primary, and takes no writes.", it.service)
         }
         Some(Writes::Down) => format!("{} is DOWN: no confirmed write for {since}.", it.service),
         _ => format!("{}: writes are UNKNOWN for {since}.", it.service),
@@ -318,7 +320,9 @@ fn exposure(it: &ServiceHealth, lost: Lost) -> String {
     };
     let unit = if engine(it) == Engine::Postgres { "commit" } else { "write" };
     match loss.map(|it| (it.kind(), it.lag)) {
-        Some((ExposureKind::Nothing, _)) => format!("none; a standby has each acknowledged {unit}"),
+        Some((ExposureKind::Nothing, _)) => {
+            format!("none; a standby has every acknowledged {unit}")
+        }
         Some((ExposureKind::About, Some(behind))) if behind.lower_bound && behind.ms == 0 => {
             format!("unknown; the primary may have accepted {unit}s since its last report")
         }
@@ -329,7 +333,7 @@ fn exposure(it: &ServiceHealth, lost: Lost) -> String {
             format!("about {} of {unit}s ({})", span(behind.ms), why_exposed(it, lost))
         }
         Some((ExposureKind::NoStandby, _)) => {
-            "all data that is in no backup; no standby would be left".to_owned()
+            "everything that is not in a backup; no standby would be left".to_owned()
         }
         _ => "unknown".to_owned(),
     }
@@ -341,7 +345,7 @@ fn why_exposed(it: &ServiceHealth, lost: Lost) -> &'static str {
     let home = it.instances.iter().find(|one| one.name == it.primary).and_then(region);
     let survives = |one: &Instance| lost == Lost::Primary || region(one) != home;
     if it.problems.iter().any(|problem| problem.code == "commits_unprotected") {
-        "commits skip the standbys"
+        "commits do not wait for a standby"
     } else if it.instances.iter().any(|one| one.sync && survives(one)) {
         "unless a synchronous standby returns"
     } else if it.instances.iter().any(|one| one.sync) {

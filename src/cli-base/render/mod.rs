@@ -23,10 +23,10 @@ use table::Table;
 /// `-o`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Format {
-    /// For people.
+    /// Tables and text
     #[default]
     Table,
-    /// For programs: one JSON value, or one per line where the verb goes on (watch, observe).
+    /// One JSON value, or one per line for commands that keep running (watch, observe)
     Json,
     /// A declaration that can be applied; only for `services show`
     Toml,

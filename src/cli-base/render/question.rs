@@ -47,7 +47,7 @@ fn request(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> S
     let question = match is_last_copy {
         true => format!("end the quarantine of {candidate}, and promote it?"),
         false if *candidate == row.from => format!("promote {candidate}, the old primary, again?"),
-        false => format!("promote {candidate} in the place of {from}?"),
+        false => format!("promote {candidate} to replace {from}?"),
     };
     head.pair("request", question);
     let terms = asked.terms.clone().unwrap_or_default();
@@ -57,13 +57,13 @@ fn request(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> S
         .map(|terms| terms.asked_at_ms)
         .or(row.history.last().map(|phase| phase.at_ms));
     let is_fenced = row.phase() != Phase::Prepare;
-    let fence = if is_fenced { "the fence is open" } else { "nothing is fenced yet" };
+    let fence = if is_fenced { "fencing has started" } else { "nothing is fenced yet" };
     head.pair("since", format!("{}; {fence}", text::second(since.unwrap_or(0))));
     if terms.replaces > 0 {
         head.pair("replaces", format!("{}: {}", terms.replaces, terms.replaced_because));
     }
     let cause = if row.verdict() == Cause::Operator {
-        format!("{} asked for it", row.by)
+        format!("requested by {}", row.by)
     } else {
         row.verdict
     };
@@ -76,12 +76,12 @@ fn request(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> S
     if let Some([yes, no, none]) = plain_answers(asked) {
         head.pair("lost at most", loss_text(asked.loss.as_ref()));
         if let Some(ms) = terms.likely_ms.filter(|_| asked.loss.is_none_or(|it| it.ms != Some(0))) {
-            head.pair("lost likely", format!("about {ms} ms"));
+            head.pair("likely loss", format!("about {ms} ms"));
         }
         if let Some(proof) = proof(asked) {
             head.pair("proofs", proof);
         }
-        head.pair("held back", missing.join("; "));
+        head.pair("blocked by", missing.join("; "));
         head.pair("needs", needs(&terms));
         let mut answers = Table::pairs().fitted();
         let say = |verb: &str| format!("regent {verb} {service} {} --reason ...", asked.id);
@@ -106,15 +106,15 @@ fn request(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> S
     }
     head.pair("lost at most", loss_text(asked.loss.as_ref()));
     if let Some(proof) = proof(asked) {
-        head.pair("proof of that", proof);
+        head.pair("based on", proof);
     }
     if !likely.is_empty() {
-        head.pair("lost likely", likely);
+        head.pair("likely loss", likely);
     } else if let Some(ms) = terms.likely_ms.filter(|_| code == "ask_bounded_promotion") {
-        head.pair("lost likely", format!("about {ms} ms, if the old primary has stopped"));
+        head.pair("likely loss", format!("about {ms} ms, if the old primary has stopped"));
     }
     if asked.terms.is_some() {
-        head.pair("a yes overrides", terms.overrides.join(", "));
+        head.pair("overrides", terms.overrides.join(", "));
         head.pair("needs", needs(&terms));
     }
     let (table, old, expects_proof) = match is_last_copy {
@@ -136,7 +136,7 @@ fn request(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> S
 pub fn plain_screen(row: &v1::Operation, asked: &v1::Approval, notes: &[String]) -> String {
     let (terms, mut head) = (asked.terms.clone().unwrap_or_default(), Table::pairs().fitted());
     head.pair("request", &asked.question);
-    head.pair("asked by", format!("{}: {}", row.by, row.reason));
+    head.pair("requested by", format!("{}: {}", row.by, row.reason));
     head.pair("since", text::instant(terms.asked_at_ms));
     if terms.replaces > 0 {
         head.pair("replaces", format!("{}: {}", terms.replaces, terms.replaced_because));
@@ -146,16 +146,20 @@ pub fn plain_screen(row: &v1::Operation, asked: &v1::Approval, notes: &[String])
     }
     head.pair("needs", needs_of(asked, &terms));
     let (yes, no, later) = match row.kind() {
-        OperationKind::Policy => {
-            ("an operator may apply this change", "the declaration stays", "it ends at")
-        }
-        OperationKind::SourceTakeover => {
-            ("a takeover may promote a copy", "the service goes on following", "it ends at")
-        }
+        OperationKind::Policy => (
+            "an operator may apply this change",
+            "the declaration is not changed",
+            "the request expires at",
+        ),
+        OperationKind::SourceTakeover => (
+            "a takeover may promote a standby",
+            "the service keeps replicating from its source",
+            "the request expires at",
+        ),
         _ => (
             "the data of the service is replaced or removed",
             "the operation is aborted",
-            "Regent asks again at",
+            "Regent opens a new request at",
         ),
     };
     let (say, mut answers) = (
@@ -174,7 +178,7 @@ pub fn plain_screen(row: &v1::Operation, asked: &v1::Approval, notes: &[String])
 pub fn old_primary(seen: &v1::ExplainResponse, name: &str, terms: &v1::ApprovalTerms) -> String {
     let fact =
         seen.instances.iter().find(|one| one.instance == name).and_then(|one| one.fact.as_ref());
-    let heard = fact.map_or("does not report".to_owned(), |fact| {
+    let heard = fact.map_or("is not reporting".to_owned(), |fact| {
         format!("last reported {} ago", duration::human(fact.age_ms))
     });
     format!("{name} {heard}; {}", goes_on(terms))
@@ -184,9 +188,9 @@ pub fn old_primary(seen: &v1::ExplainResponse, name: &str, terms: &v1::ApprovalT
 pub fn goes_on(terms: &v1::ApprovalTerms) -> String {
     match terms.ends_after_ms {
         Some(ms) => {
-            format!("it can acknowledge until {} after its last renewal", duration::human(ms))
+            format!("it can commit for up to {} after its last lease renewal", duration::human(ms))
         }
-        None => "no time limit stops it".to_owned(),
+        None => "it can keep committing without a time limit".to_owned(),
     }
 }
 
@@ -198,13 +202,13 @@ pub fn needs(terms: &v1::ApprovalTerms) -> String {
 fn needs_without(terms: &v1::ApprovalTerms, discounted: &str) -> String {
     let given: Vec<_> = terms.votes.iter().map(|vote| vote.by.as_str()).collect();
     let given = if given.is_empty() { "none".to_owned() } else { given.join(", ") };
-    format!("{}; yes so far: {given}", approvers_without(terms, discounted))
+    format!("{}; approved so far: {given}", approvers_without(terms, discounted))
 }
 
 /// [`needs`] for a request of any kind. `two_person` discounts the operator who applies a policy.
 pub fn needs_of(asked: &v1::Approval, terms: &v1::ApprovalTerms) -> String {
     let is_policy = asked.question_reason.as_ref().is_some_and(|it| it.code == "ask_policy");
-    needs_without(terms, if is_policy { "the one who applies it" } else { REQUESTER })
+    needs_without(terms, if is_policy { "the operator who applies it" } else { REQUESTER })
 }
 
 /// Whose yes is needed.
@@ -234,7 +238,7 @@ pub fn plain_answers(asked: &v1::Approval) -> Option<[&'static str; 3]> {
         Some("ask_proven") if is_of_drill => [
             "the drill promotes the candidate, and loses no commit",
             "the drill stops, and the old primary starts again",
-            "the drill stops when its time for an answer is over",
+            "the drill stops when its wait for approval times out",
         ],
         Some("ask_proven") => [
             "the candidate is promoted at once",
@@ -254,11 +258,11 @@ pub fn plain_answers(asked: &v1::Approval) -> Option<[&'static str; 3]> {
         Some("ask_to_stop_primary") => [
             "the primary is killed, and the failover runs",
             "the primary keeps running, even if it stays stalled",
-            "the primary keeps running; its recovery ends the request",
+            "the primary keeps running; the request ends if it recovers",
         ],
         _ if is_frozen => [
-            "the failover runs as without the freeze, within loss_bound",
-            "the service waits for its old primary, after the freeze too",
+            "the failover runs despite the freeze, within loss_bound",
+            "the service waits for its old primary, even after the freeze",
             "the failover runs when the freeze ends",
         ],
         _ => return None,
@@ -326,7 +330,8 @@ fn answers(
             lines.push(offer("approve", "", &effect));
         }
         None => lines.push(format!(
-            "Regent cannot prove that {old} has stopped: no fence hook or hold limit covers it.\n"
+            "Regent cannot prove that {old} has stopped: no fence hook or hold limit applies to \
+             it.\n"
         )),
     }
     if !asked.without_out && asked.answer.as_ref().is_none_or(|said| said.granted) {
@@ -346,7 +351,7 @@ fn answers(
             }
             0 => format!("Without an answer, Regent waits for {waits}.\n"),
             at => format!(
-                "Without an answer, Regent waits for {waits}, and asks again at {}.\n",
+                "Without an answer, Regent waits for {waits}, and opens a new request at {}.\n",
                 text::second(at)
             ),
         });
@@ -424,7 +429,7 @@ pub fn loss_text(loss: Option<&v1::Loss>) -> String {
         (Some(0), Some(0)) => "no acknowledged commit".to_owned(),
         (Some(ms), Some(bytes)) => format!("{ms} ms, about {bytes} bytes"),
         (Some(ms), None) => format!("{ms} ms, size unknown"),
-        (None, Some(bytes)) => format!("no bound in time, about {bytes} bytes"),
+        (None, Some(bytes)) => format!("time span unknown, about {bytes} bytes"),
     }
 }
 
@@ -497,8 +502,8 @@ mod tests {
         assert!(text.lines().count() <= 24, "{text}");
         assert!(text.lines().all(|line| line.chars().count() <= 100), "{text}");
         for want in [
-            "promote pg4 in the place of pg1?",
-            "admin/ann asked for it: fire",
+            "promote pg4 to replace pg1?",
+            "requested by admin/ann: fire",
             "\n               0 of 2 receipts from the set 1 of pg2, pg3",
             "622 ms of commits are lost",
             "regent approve orders 1570",

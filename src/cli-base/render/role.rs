@@ -222,26 +222,32 @@ pub fn note(role: &v1::Role) -> String {
         // protocol.md K: unfenced, and with standbys to acknowledge, it goes on by certificates.
         let standbys = role.set.as_ref().filter(|set| set.k > 0 && role.fence.is_none());
         notes.push(match standbys {
-            Some(_) => "HELD: no lease; if it runs, each commit needs standbys".to_owned(),
-            None => "the primary has no live lease".to_owned(),
+            Some(_) => {
+                "HELD: no lease; the primary, if running, commits only while standbys acknowledge"
+                    .to_owned()
+            }
+            None => "the primary has no valid lease".to_owned(),
         });
     }
     if role.unprotected {
-        notes.push("UNPROTECTED: commits wait for no standby".to_owned());
+        notes.push("UNPROTECTED: commits do not wait for a standby".to_owned());
     }
     if let Some(pause) = &role.paused {
         notes.push(format!("paused by {}: {}", pause.by, pause.reason));
     }
     if let Some(fence) = &role.fence {
-        notes.push(format!("{} {} is open", fence.kind, fence.operation));
+        notes.push(format!("{} {} is in progress", fence.kind, fence.operation));
     }
     // `approvals show` also has a denied request, which `approvals list` omits.
     if role.phase() == Phase::Approval {
         let (id, service) = (role.operation, &role.service);
-        notes.push(format!("operation {id} waits: see `regent approvals show {service}`"));
+        notes.push(format!("operation {id} is waiting: see `regent approvals show {service}`"));
     }
     if role.phase() == Phase::Prepare && !role.holder_live {
-        notes.push(format!("operation {} waits, and has fenced nothing yet", role.operation));
+        notes.push(format!(
+            "operation {} is waiting, and has not fenced the primary yet",
+            role.operation
+        ));
     }
     if role.phase() == Phase::Missed {
         notes.push(format!("operation {} missed its goal", role.operation));
@@ -319,7 +325,7 @@ pub fn operation_text(row: &v1::Operation) -> String {
     if !row.missed.is_empty() {
         head.pair("missed", &row.missed);
     } else if let Some(end) = &row.end {
-        head.pair("end", &end.text);
+        head.pair("result", &end.text);
     }
     head.pair("by", starter(row));
     head.pair("reason", &row.reason);
@@ -327,7 +333,7 @@ pub fn operation_text(row: &v1::Operation) -> String {
         role_change_pairs(&mut head, row);
     }
     if let Some(approval) = &row.approval {
-        head.pair("asked", format!("approval {}: {}", approval.id, approval.question));
+        head.pair("request", format!("approval {}: {}", approval.id, approval.question));
         if let Some(terms) = approval.terms.as_ref().filter(|terms| !terms.withdrawn.is_empty()) {
             head.pair("withdrawn", &terms.withdrawn);
         }
@@ -353,7 +359,7 @@ pub fn operation_text(row: &v1::Operation) -> String {
 fn role_change_pairs(head: &mut Table, row: &v1::Operation) {
     head.pair("verdict", &row.verdict);
     if !row.wanted.is_empty() {
-        head.pair("wanted", &row.wanted);
+        head.pair("requested primary", &row.wanted);
     }
     head.pair("primary", format!("{} -> {}", or_dash(&row.from), or_dash(&row.to)));
     head.pair("epoch", row.epoch.as_ref().map(text::epoch).unwrap_or_default());
@@ -423,16 +429,18 @@ pub fn said_text(said: &v1::LastRenewal) -> String {
         let before_us = report.sent_us.saturating_sub(mark.map_or(0, |mark| mark.sampled_us));
         let before = duration::human(before_us / 1_000);
         let what = if at.timeline == 0 { "written" } else { "WAL flushed" };
-        head.pair(what, format!("to {}, {before} before that renewal", lsn(at.end)));
+        head.pair(what, format!("up to {}, measured {before} before that renewal", lsn(at.end)));
     }
     if let Some(hold) = &report.hold {
         head.pair(
             "hold",
             match hold.witnesses.join(", ") {
                 none if none.is_empty() => {
-                    "without an end: no other instance may be primary".to_owned()
+                    "no time limit, because no other instance may become primary".to_owned()
                 }
-                names => format!("while each witness flushes: {names}"),
+                names => {
+                    format!("without coordinators, runs while every witness flushes WAL: {names}")
+                }
             },
         );
     }
@@ -444,7 +452,7 @@ pub fn said_text(said: &v1::LastRenewal) -> String {
         head.pair("paused", format!("since revision {}: {NO_PROOF}", report.pause));
     }
     if said.former_policies > 0 {
-        let why = "the primary still has an earlier policy; the safer of the two applies";
+        let why = "the primary has not confirmed the new policy; until then the safer one applies";
         head.pair("policy", why);
     }
     head.to_string()
@@ -491,7 +499,7 @@ pub fn notes(views: &[v1::InstanceView]) -> String {
 
 /// What impairs instances, for people; empty: nothing does.
 pub fn conditions(views: &[v1::InstanceView]) -> Option<Table> {
-    let mut table = Table::new(["instance", "impaired by", "for", "cause and way out"]).fitted();
+    let mut table = Table::new(["instance", "impaired by", "for", "cause and fix"]).fitted();
     let mut found = false;
     for view in views {
         for held in recent(view).into_iter().flat_map(|seen| &seen.conditions) {
@@ -523,13 +531,14 @@ fn slow_fence(seen: &v1::Observation) -> String {
     }
     let needed_ms = slowest_ms.saturating_mul(2);
     format!(
-        "its slowest fence took {slowest_ms} ms: set fence_budget_ms to {needed_ms}, it is {budget_ms}"
+        "killing the server took up to {slowest_ms} ms: raise fence_budget_ms from {budget_ms} \
+         to {needed_ms}"
     )
 }
 
 /// Receipts of the open fence, for people.
 pub fn receipts(fence: &v1::RoleFence) -> Table {
-    let mut table = Table::new(["receipt of", "proof", "position"]);
+    let mut table = Table::new(["confirmed by", "proof", "position"]);
     for row in &fence.receipts {
         let at = row.receipt.as_ref().and_then(|receipt| receipt.position);
         table.row([
