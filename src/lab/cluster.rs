@@ -57,13 +57,13 @@ pub struct Plan {
 #[derive(Debug, thiserror::Error)]
 pub enum LabError {
     /// There is a lab already.
-    #[error("{} holds a lab already", dir.display())]
+    #[error("{} already contains a lab", dir.display())]
     Exists {
         /// Where.
         dir: PathBuf,
     },
     /// The directory holds other things.
-    #[error("{} is not empty, and holds no lab", dir.display())]
+    #[error("{} is not empty, and does not contain a lab", dir.display())]
     NotEmpty {
         /// Where.
         dir: PathBuf,
@@ -72,7 +72,7 @@ pub enum LabError {
     #[error(transparent)]
     Open(#[from] OpenError),
     /// A number of nodes that cannot be.
-    #[error("{nodes} nodes cannot be; use 1 to {MOST_NODES}")]
+    #[error("a lab cannot have {nodes} coordinators; use 1 to {MOST_NODES}")]
     Size {
         /// How many were asked for.
         nodes: u64,
@@ -90,19 +90,19 @@ pub enum LabError {
         source: io::Error,
     },
     /// Certificates could not be made.
-    #[error("cannot make certificates")]
+    #[error("cannot create certificates")]
     Pki(#[from] pki::PkiError),
     /// Certificates cannot be used.
     #[error("cannot use the lab's certificates")]
     Tls(#[from] regent_rpc::tls::TlsError),
     /// A configuration could not be written.
-    #[error("cannot write a node's configuration")]
+    #[error("cannot write a coordinator's configuration")]
     Config(#[from] toml::ser::Error),
     /// No free ports.
     #[error("no free ports were found on 127.0.0.1")]
     Ports,
     /// A node ended instead of serving.
-    #[error("node {id} ended right after its start: {last_words}")]
+    #[error("coordinator {id} exited right after it started: {last_words}")]
     Died {
         /// Which.
         id: u64,
@@ -116,7 +116,7 @@ pub enum LabError {
     #[error(transparent)]
     Database(#[from] DatabaseError),
     /// No leader was found in time.
-    #[error("the nodes did not agree on a leader within {within:?}: {state}")]
+    #[error("the coordinators did not elect a leader within {within:?}: {state}")]
     NotReady {
         /// How long was waited.
         within: Duration,
@@ -143,13 +143,13 @@ pub async fn up(plan: &Plan) -> Result<(Lab, View), LabError> {
     }
     let existed = plan.dir.exists();
     if existed {
-        let mut entries =
-            fs::read_dir(&plan.dir).map_err(system(format!("look into {}", plan.dir.display())))?;
+        let mut entries = fs::read_dir(&plan.dir)
+            .map_err(system(format!("read the directory {}", plan.dir.display())))?;
         if entries.next().is_some() {
             return Err(LabError::NotEmpty { dir: plan.dir.clone() });
         }
     }
-    fs::create_dir_all(&plan.dir).map_err(system(format!("make {}", plan.dir.display())))?;
+    fs::create_dir_all(&plan.dir).map_err(system(format!("create {}", plan.dir.display())))?;
     // Absolute, so that `lab.json` means the same from everywhere.
     let dir =
         fs::canonicalize(&plan.dir).map_err(system(format!("find {}", plan.dir.display())))?;
@@ -185,7 +185,7 @@ pub async fn up_with(
 ) -> Result<(Lab, View), LabError> {
     // What this machine lacks is found out before anything is started.
     let ground = databases::Ground::survey(wanted).map_err(DatabaseError::from)?;
-    say(format!("starting {} nodes", plan.nodes));
+    say(format!("starting {} coordinators", plan.nodes));
     let (mut lab, _) = up(plan).await?;
     match databases::make(&mut lab, wanted, ground, say).await {
         Ok(()) => {
@@ -239,7 +239,7 @@ async fn make(plan: &Plan, dir: &Path) -> Result<(Lab, View), LabError> {
     certificates(&lab)?;
     for node in &lab.nodes {
         fs::create_dir_all(&node.data_dir)
-            .map_err(system(format!("make {}", node.data_dir.display())))?;
+            .map_err(system(format!("create {}", node.data_dir.display())))?;
         fs::write(&node.config, config::text(&lab, node)?)
             .map_err(system(format!("write {}", node.config.display())))?;
     }
@@ -311,7 +311,7 @@ fn is_port_taken(error: &LabError) -> bool {
 /// that `down` does not know.
 fn start(lab: &mut Lab, at: usize) -> Result<(), LabError> {
     let node = &lab.nodes[at];
-    let what = || format!("start node {}", node.id);
+    let what = || format!("start coordinator {}", node.id);
     let mut words: Vec<OsString> = vec!["server".into(), "--config".into()];
     words.push(node.config.clone().into());
     let process =
@@ -353,9 +353,9 @@ pub async fn wait_ready(
                 .nodes
                 .iter()
                 .map(|node| {
-                    let role = if node.role.is_empty() { "silent" } else { &node.role };
+                    let role = if node.role.is_empty() { "not responding" } else { &node.role };
                     let ready = if node.ready { "ready" } else { "not ready" };
-                    format!("node {} {role}, {ready}", node.id)
+                    format!("coordinator {} {role}, {ready}", node.id)
                 })
                 .collect();
             return Err(LabError::NotReady { within, state: state.join(", ") });
@@ -385,7 +385,8 @@ pub async fn heal(dir: &Path) -> Result<(Lab, View, Healed), LabError> {
     let mut lab = Lab::open(dir)?;
     // A release that was replaced, or a lab that was moved: this one goes on with it.
     if !lab.binary.is_file() {
-        lab.binary = std::env::current_exe().map_err(system("find this program"))?;
+        lab.binary =
+            std::env::current_exe().map_err(system("find the path of the regent executable"))?;
     }
     let mut healed = Healed::default();
     lab.network.as_ref().map_or(Ok(()), Network::mend)?;
@@ -431,7 +432,9 @@ pub fn restart(lab: &mut Lab, id: u64) -> Result<(), LabError> {
 /// The system refused.
 pub fn signal(node: &LabNode, fault: Fault) -> Result<bool, LabError> {
     match &node.process {
-        Some(process) => process.signal(fault).map_err(system(format!("signal node {}", node.id))),
+        Some(process) => {
+            process.signal(fault).map_err(system(format!("signal coordinator {}", node.id)))
+        }
         None => Ok(false),
     }
 }
@@ -460,9 +463,10 @@ async fn end_all(lab: &Lab) -> Result<usize, LabError> {
         let node = node.clone();
         ends.spawn(async move {
             match &node.process {
-                Some(process) => {
-                    process.end(GRACE).await.map_err(system(format!("end node {}", node.id)))
-                }
+                Some(process) => process
+                    .end(GRACE)
+                    .await
+                    .map_err(system(format!("stop coordinator {}", node.id))),
                 None => Ok(()),
             }
         });
@@ -480,7 +484,7 @@ async fn end_all(lab: &Lab) -> Result<usize, LabError> {
 async fn remove_content(dir: &Path) -> Result<(), LabError> {
     if let Ok(lab) = Lab::open(dir) {
         for process in lab.nodes.iter().filter_map(|node| node.process.as_ref()) {
-            process.end(Duration::ZERO).await.map_err(system("end a node"))?;
+            process.end(Duration::ZERO).await.map_err(system("stop a coordinator"))?;
         }
         lab.network.as_ref().map_or(Ok(()), Network::remove)?;
     }

@@ -160,7 +160,7 @@ pub const IDENTITIES: [&str; 5] = ["admin", "operator", "client", "auditor", "ro
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// There is none.
-    #[error("{} is no lab", dir.display())]
+    #[error("{} does not contain a lab", dir.display())]
     None {
         /// Where.
         dir: PathBuf,
@@ -175,7 +175,7 @@ pub enum OpenError {
         source: io::Error,
     },
     /// Its file is not what it should be.
-    #[error("{} is damaged, or of another version of Regent", path.display())]
+    #[error("{} is damaged, or was written by another version of Regent", path.display())]
     Content {
         /// Which file.
         path: PathBuf,

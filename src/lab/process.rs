@@ -128,7 +128,7 @@ impl Process {
         if self.wait_gone(Duration::from_secs(5)).await {
             return Ok(());
         }
-        let text = format!("process {} survived SIGKILL: it hangs in the kernel", self.pid);
+        let text = format!("process {} survived SIGKILL: it is stuck in the kernel", self.pid);
         Err(io::Error::new(io::ErrorKind::TimedOut, text))
     }
 
@@ -181,7 +181,7 @@ struct Stat {
 fn read_stat(pid: u32) -> io::Result<Stat> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     parse_stat(&text).ok_or_else(|| {
-        io::Error::new(io::ErrorKind::InvalidData, "unknown form of /proc/<pid>/stat")
+        io::Error::new(io::ErrorKind::InvalidData, "unexpected format of /proc/<pid>/stat")
     })
 }
 

@@ -62,10 +62,10 @@ impl FromStr for Counts {
             let count = count.parse().ok().filter(|count| *count > 0).ok_or_else(shape)?;
             let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
             if name.is_empty() || name.len() > MAX_NAME || !name.chars().all(is_plain) {
-                return Err(format!("{name:?}: use up to {MAX_NAME} small letters and digits"));
+                return Err(format!("{name:?}: use up to {MAX_NAME} lowercase letters and digits"));
             }
             if regions.iter().any(|(known, _)| known == name) {
-                return Err(format!("{name} is named twice"));
+                return Err(format!("{name} is listed twice"));
             }
             regions.push((name.to_owned(), count));
         }
@@ -99,13 +99,17 @@ pub struct Region {
 pub fn lay(names: &[String], delays: &[Delay]) -> Result<Vec<Region>, String> {
     let at = |name: &String| {
         let known = names.iter().position(|one| one == name);
-        known.ok_or_else(|| format!("there is no region {name}; there are {}", names.join(", ")))
+        known
+            .ok_or_else(|| format!("there is no region {name}; choose one of {}", names.join(", ")))
     };
     let mut pairs: Vec<(usize, usize, u64)> = Vec::new();
     for Delay { between: (one, other), one_way } in delays {
         let (one, other) = (at(one)?, at(other)?);
         if one == other {
-            return Err(format!("{} has no distance from itself", names[one]));
+            return Err(format!(
+                "a delay needs two different regions, but both are {}",
+                names[one]
+            ));
         }
         let ms = u64::try_from(one_way.as_millis()).unwrap_or(u64::MAX);
         pairs.push((one.min(other), one.max(other), ms));
@@ -139,7 +143,8 @@ pub fn lay(names: &[String], delays: &[Delay]) -> Result<Vec<Region>, String> {
     {
         let (a, b, have) = (&names[a], &names[b], lines[a] + lines[b]);
         return Err(format!(
-            "{a} and {b} cannot be {ab} ms apart with the other distances, which make it {have} ms"
+            "the delay between {a} and {b} cannot be {ab} ms, because the other delays imply \
+             {have} ms"
         ));
     }
     let region = |(name, to_hub_ms): (&String, u64)| Region { name: name.clone(), to_hub_ms };

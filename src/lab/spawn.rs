@@ -46,7 +46,7 @@ pub fn last_words(log: &Path) -> String {
     let lines: Vec<&str> =
         text.lines().rev().filter(|line| !line.trim().is_empty()).take(QUOTED).collect();
     if lines.is_empty() {
-        return format!("it said nothing ({})", log.display());
+        return format!("its log is empty ({})", log.display());
     }
     lines.into_iter().rev().collect::<Vec<_>>().join(" | ")
 }

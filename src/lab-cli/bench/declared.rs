@@ -14,10 +14,13 @@ use crate::error::{Context as _, Outcome};
 /// Service number `at` of a measurement: three instances, each in its zone. Another `version` has other
 /// addresses.
 pub fn spec(what: &str, at: usize, version: u64) -> Outcome<ServiceSpec> {
-    let name = ServiceName::parse(&format!("{what}-{at}")).or_internal(|| "no name".to_owned())?;
+    let name = ServiceName::parse(&format!("{what}-{at}"))
+        .or_internal(|| "cannot build a valid name for a benchmark service".to_owned())?;
     let instances = ["a", "b", "c"].map(|zone| {
         let one = InstanceSpec {
-            name: zone.parse().or_internal(|| "no name".to_owned())?,
+            name: zone
+                .parse()
+                .or_internal(|| "cannot build a valid name for a benchmark service".to_owned())?,
             locality: Locality { region: "r".into(), zone: zone.into(), host: zone.into() },
             address: format!("{zone}.example.org:{}", 1_024 + version % 60_000),
             priority: 100,

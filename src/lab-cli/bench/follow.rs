@@ -40,12 +40,12 @@ Example:
   regent lab up --dir /tmp/lab --nodes-only
   regent bench follow --dir /tmp/lab --clients 10000 --connections 48 --seconds 10 -o json
 
---clients is the number of services, of three instances each. Services of its own remain declared.
+--clients is the number of services, with three instances each. They stay declared afterwards.
 ")]
 pub struct Args {
     #[command(flatten)]
     pub common: Common,
-    /// Between two changes
+    /// Time between two changes
     #[arg(long, default_value = "50ms", value_parser = crate::duration::parse)]
     pub interval: Duration,
 }
@@ -72,7 +72,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let common = &args.common;
     let target = Target::open(context, common).await?;
     let Some(lab) = &target.lab else {
-        return Err(CliError::usage("cannot declare so many services on a cluster in use")
+        return Err(CliError::usage("cannot declare the benchmark's services outside a lab")
             .hint("measure a lab: --dir DIR"));
     };
     let client = declared::client(context, lab)?;
@@ -147,9 +147,12 @@ async fn all_follow(told: &FollowCounts, wanted: u64) -> Outcome {
             return Ok(());
         }
         if Instant::now() >= deadline {
-            return Err(CliError::unreachable("cannot begin to follow")
-                .because(format!("{ready} of {wanted} followers were served"))
-                .hint("give more --connections: each carries a bounded number of streams"));
+            return Err(CliError::unreachable("cannot start the watchers of the services")
+                .because(format!("{ready} of {wanted} watchers got an answer in time"))
+                .hint(
+                    "raise --connections, because each connection carries a limited number of \
+                     streams",
+                ));
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }

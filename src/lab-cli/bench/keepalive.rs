@@ -22,16 +22,16 @@ Example:
 pub struct Args {
     #[command(flatten)]
     pub common: Common,
-    /// How long the cluster waits without a renewal
+    /// How long a session lasts without a renewal
     #[arg(long, default_value = "10s", value_parser = crate::duration::parse)]
     pub ttl: Duration,
-    /// How often each session is renewed; default: a third of the ttl, less a bit
+    /// How often each session is renewed [default: slightly less than a third of --ttl]
     #[arg(long, value_parser = crate::duration::parse, value_name = "DURATION")]
     pub renew_interval: Option<Duration>,
-    /// Over how many streams
+    /// Number of streams that carry the renewals
     #[arg(long, default_value_t = 16)]
     pub streams: usize,
-    /// Leave the sessions to lapse by themselves at the end, instead of closing each
+    /// Let the sessions expire at the end, instead of closing them
     #[arg(long)]
     pub abandon: bool,
 }
@@ -58,7 +58,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         let left = common.measured().saturating_sub(begun.elapsed());
         tokio::time::sleep(left.min(Duration::from_secs(1))).await;
         bar.set_position(begun.elapsed().as_secs());
-        bar.set_message(format!("lost {}", counts.lost.load(Relaxed)));
+        bar.set_message(format!("sessions lost {}", counts.lost.load(Relaxed)));
     }
     bar.finish_and_clear();
     let seconds = begun.elapsed().as_secs_f64();

@@ -48,9 +48,9 @@ pub enum Fault {
     /// SIGKILL
     #[default]
     Kill,
-    /// SIGSTOP, and SIGCONT after its leases ran out
+    /// SIGSTOP, then SIGCONT after its leases have expired
     Stop,
-    /// It is asked to hand over
+    /// A planned transfer of the leadership
     Transfer,
 }
 
@@ -72,16 +72,16 @@ Example:
   regent bench leader --dir /tmp/lab --rounds 20 --fault kill -o json
 ")]
 pub struct Args {
-    /// The lab; its processes are killed and started again
+    /// Directory of the lab; its processes are killed and restarted
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
-    /// How often
+    /// Number of rounds
     #[arg(long, default_value_t = 20)]
     pub rounds: usize,
-    /// What is done to the leader
+    /// Fault to inject on the leader
     #[arg(long, value_enum, default_value_t)]
     pub fault: Fault,
-    /// Leases held meanwhile, at the smallest ttl that the cluster allows
+    /// Number of leases to hold during the test, at the smallest TTL that the cluster allows
     #[arg(long, default_value_t = 10)]
     pub leases: usize,
 }
@@ -153,9 +153,9 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let target = Target::open(context, &common).await?;
     let mut lab = crate::lab::open(&args.dir)?;
     if lab.nodes.len() < 3 && args.fault != Fault::Transfer {
-        return Err(CliError::usage("cannot take a node away from this lab")
-            .because("what is left would be no majority")
-            .hint("make a lab of 3 or 5 nodes"));
+        return Err(CliError::usage("cannot fail a coordinator in this lab")
+            .because("the remaining coordinators would not be a majority")
+            .hint("create a lab with 3 or 5 coordinators"));
     }
     let to_nodes = connections(&lab)?;
     healthy(&lab, &to_nodes).await?;
@@ -209,7 +209,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         ops_s: 0.0,
         latencies: gaps,
         errors: failed + lost,
-        sample_error: (failed > 0).then(|| "nobody could write for 30 s".to_owned()),
+        sample_error: (failed > 0).then(|| "no write succeeded for 30 s".to_owned()),
         extra,
     }
     .print(context);
@@ -246,9 +246,9 @@ async fn round(
     let view = healthy(lab, to_nodes).await?;
     let leader = view.leader;
     let node = lab.node(leader).cloned().ok_or_else(|| {
-        CliError::internal(format!("node {leader} leads, but is not of this lab"))
+        CliError::internal(format!("the leader, coordinator {leader}, is not part of this lab"))
     })?;
-    let failed = |error| from_lab("cannot do that to the leader", error);
+    let failed = |error| from_lab("cannot inject the fault on the leader", error);
     successes.begin(Instant::now()).await;
     match fault {
         Fault::Kill => {
@@ -302,7 +302,7 @@ struct Leases {
 impl Leases {
     async fn open(target: &Target, count: usize) -> Outcome<Self> {
         let client = target.cluster.client()?;
-        let status = client.status().await.map_err(|e| from_call("ask for the status", &e))?;
+        let status = client.status().await.map_err(|e| from_call("read the cluster status", &e))?;
         let ttl = Duration::from_millis(status.least_ttl_ms);
         let run: u32 = rand::random();
         let lost = Arc::new(AtomicU64::new(0));

@@ -28,24 +28,23 @@ use crate::error::Outcome;
 /// The verbs.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Replicated writes: each client proclaims in its own election
+    /// Measure replicated writes: each client updates the value of its own election
     Proclaim(Common),
-    /// Linearizable reads of an election's leader
+    /// Measure linearizable reads of an election's current holder
     Read(Common),
-    /// Leases kept alive: --clients sessions, renewed in batches over a few streams
+    /// Measure lease renewals: --clients sessions, renewed in batches over a few streams
     Keepalive(keepalive::Args),
-    /// One change to --clients watchers: time until the last one knows
+    /// Measure how long a change takes to reach all of --clients watchers
     Watch(watch::Args),
-    /// Leader of the nodes lost: time until the next replicated write, over and over, on a lab
+    /// Measure the time from losing the leading coordinator to the next write, in a lab
     Leader(leader::Args),
-    /// One of many services changes: time until its follower knows, and the cost
+    /// Measure how fast a change to one of many services reaches its watcher, and the cost
     Follow(follow::Args),
-    /// Many services with played agents: what they cost the nodes, and time until a lost primary is replaced
+    /// Measure coordinator load and failover time with many simulated services
     Fleet(fleet::Args),
-    /// Routes opened: time until a connection to the new primary through a proxy, or until the last of
-    /// --watchers knows, over and over, on a lab
+    /// Measure how fast a proxy, or all of --watchers, follow a new primary, in a lab
     Routes(routes::Args),
-    /// Primary database lost: time until the next acknowledged row, over and over, on a lab
+    /// Measure the time from losing the primary to the next commit, in a lab
     Failover(failover::Args),
 }
 
@@ -57,22 +56,22 @@ Examples:
   regent --config client.toml bench read --clients 64
 ")]
 pub struct Common {
-    /// How many clients
+    /// Number of clients
     #[arg(long, default_value_t = 64)]
     pub clients: usize,
     /// How long to measure
     #[arg(long, default_value_t = 10)]
     pub seconds: u64,
-    /// Over how many connections the clients are spread
+    /// Number of connections that the clients share
     #[arg(long, default_value_t = 16)]
     pub connections: usize,
-    /// A lab: its nodes and identity are used, and its processes' memory and time are reported
+    /// Measure the lab in this directory, and also report its memory and CPU usage
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
-    /// Ask the leader only, instead of all nodes in turn
+    /// Send requests only to the leader, instead of to all coordinators in turn
     #[arg(long)]
     pub leader_only: bool,
-    /// Bytes of a proclaimed value
+    /// Size in bytes of each value that is written
     #[arg(long, default_value_t = 100)]
     pub value_bytes: usize,
 }

@@ -195,7 +195,7 @@ pub async fn clean_up(target: &Target, sessions: Vec<(u64, u64)>, elections: Vec
 /// A value of so many bytes.
 pub fn value(bytes: usize) -> Outcome<bytes::Bytes> {
     if bytes > regent_core::limits::MAX_VALUE_BYTES {
-        return Err(CliError::usage("cannot proclaim so large a value").because(format!(
+        return Err(CliError::usage("--value-bytes is too large").because(format!(
             "{bytes} bytes are above the limit of {}",
             regent_core::limits::MAX_VALUE_BYTES
         )));

@@ -103,7 +103,10 @@ pub fn settings_of(lab: &Lab, context: &Context) -> Settings {
 async fn leader(cluster: &Cluster) -> Outcome<String> {
     let status = cluster.call("find the leader", method::STATUS, &v1::StatusRequest {}).await?;
     match status.leader {
-        0 => Err(CliError::unreachable("cannot find the leader").because("there is none")),
+        0 => {
+            Err(CliError::unreachable("cannot find the leader")
+                .because("no coordinator is the leader"))
+        }
         _ => Ok(status.leader_address),
     }
 }

@@ -26,7 +26,7 @@ use crate::render::progress;
 pub struct Args {
     #[command(flatten)]
     pub common: Common,
-    /// Between two changes
+    /// Time between two changes
     #[arg(long, default_value = "100ms", value_parser = crate::duration::parse)]
     pub interval: Duration,
 }
@@ -59,9 +59,12 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     while round.ready.load(Ordering::Acquire) < watchers {
         if Instant::now() >= deadline {
             let ready = round.ready.load(Ordering::Acquire);
-            return Err(CliError::unreachable("cannot begin to watch")
-                .because(format!("{ready} of {watchers} watchers were served"))
-                .hint("give more --connections: each carries a bounded number of streams"));
+            return Err(CliError::unreachable("cannot start the watchers")
+                .because(format!("{ready} of {watchers} watchers got an answer in time"))
+                .hint(
+                    "raise --connections, because each connection carries a limited number of \
+                     streams",
+                ));
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -126,7 +129,7 @@ async fn watch(channel: Channel, election: String, round: Arc<Round>) -> Outcome
         Ok(response) => response.into_inner(),
         Err(status) => {
             round.broken.fetch_add(1, Ordering::Relaxed);
-            return Err(from_status("observe", "the node", &status));
+            return Err(from_status("watch the election", "the coordinator", &status));
         }
     };
     let mut seen = 0;

@@ -70,13 +70,14 @@ impl Candidate {
             loop {
                 let Some(line) = self.next().await? else {
                     return Err(CliError::internal(format!(
-                        "the {} client ended instead of saying {event:?}",
+                        "the {} client exited before it reported {event:?}",
                         self.name
                     )));
                 };
                 let at = Instant::now();
-                let said: Value = serde_json::from_str(&line)
-                    .or_internal(|| format!("the {} client said {line:?}", self.name))?;
+                let said: Value = serde_json::from_str(&line).or_internal(|| {
+                    format!("the {} client printed an unexpected line: {line:?}", self.name)
+                })?;
                 if said["event"] == event {
                     return Ok(Said { at, epoch: epoch(&said) });
                 }
@@ -84,7 +85,9 @@ impl Candidate {
         };
         match tokio::time::timeout(within, wait).await {
             Ok(said) => said,
-            Err(_) => Err(CliError::internal(format!("the client did not say {event:?} in time"))),
+            Err(_) => {
+                Err(CliError::internal(format!("the client did not report {event:?} in time")))
+            }
         }
     }
 
@@ -106,14 +109,19 @@ impl Candidate {
     fn signal(&self, fault: Fault) -> Outcome {
         match self.process.signal(fault) {
             Ok(true) => Ok(()),
-            Ok(false) => Err(CliError::internal(format!("the {} client is gone", self.name))),
+            Ok(false) => {
+                Err(CliError::internal(format!("the {} client has already exited", self.name)))
+            }
             Err(error) => Err(CliError::internal("cannot signal a client").caused_by(error)),
         }
     }
 
     async fn next(&mut self) -> Outcome<Option<String>> {
         let name = self.name;
-        self.lines.next_line().await.or_internal(|| format!("cannot hear the {name} client"))
+        self.lines
+            .next_line()
+            .await
+            .or_internal(|| format!("cannot read the output of the {name} client"))
     }
 }
 

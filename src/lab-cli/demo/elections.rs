@@ -29,7 +29,7 @@ const PATIENCE: Duration = Duration::from_secs(15);
 
 /// Shows it.
 pub async fn show(dir: &Path, timeline: &Arc<Timeline>) -> Outcome {
-    timeline.say("starting three nodes in zones a, b and c, with mutual TLS");
+    timeline.say("starting three coordinators in zones a, b and c, with mutual TLS");
     let plan = Plan {
         dir: dir.to_owned(),
         binary: own_binary()?,
@@ -38,8 +38,8 @@ pub async fn show(dir: &Path, timeline: &Arc<Timeline>) -> Outcome {
         ..Plan::default()
     };
     let (lab, view) =
-        regent_lab::up(&plan).await.map_err(|error| from_lab("cannot make the lab", error))?;
-    timeline.say(format!("all follow node {}", view.leader));
+        regent_lab::up(&plan).await.map_err(|error| from_lab("cannot create the lab", error))?;
+    timeline.say(format!("coordinator {} is elected leader", view.leader));
     let connections = connect(&lab)?;
     let ttl = smallest_ttl(&connections, view.leader).await?;
     tokio::spawn(observe(connections.channel(view.leader), Arc::clone(timeline)));
@@ -47,7 +47,10 @@ pub async fn show(dir: &Path, timeline: &Arc<Timeline>) -> Outcome {
     let mut first = Candidate::start(&lab, "first", ELECTION, ttl)?;
     let held = first.event("held", PATIENCE).await?;
     let first_epoch = held.epoch;
-    timeline.at(held.at, format!("the first client leads under epoch {first_epoch}"));
+    timeline.at(
+        held.at,
+        format!("the first client wins the election and holds the lease (epoch {first_epoch})"),
+    );
     let mut second = Candidate::start(&lab, "second", ELECTION, ttl)?;
     second.event("waiting", PATIENCE).await?;
     wait_queued(&connections, view.leader).await?;
@@ -58,7 +61,7 @@ pub async fn show(dir: &Path, timeline: &Arc<Timeline>) -> Outcome {
 
     second.terminate()?;
     let resigned = second.event("resigned", PATIENCE).await?;
-    timeline.at(resigned.at, "the second client was told to stop, and resigned");
+    timeline.at(resigned.at, "the second client gets SIGTERM and releases the lease");
     Ok(())
 }
 
@@ -77,15 +80,19 @@ async fn holder_dies(
     let gap = held.at.saturating_duration_since(killed);
     timeline.at(
         held.at,
-        format!("the second client leads under epoch {}, {} ms later", held.epoch, gap.as_millis()),
+        format!(
+            "the second client holds the lease (epoch {}), {} ms after the kill",
+            held.epoch,
+            gap.as_millis()
+        ),
     );
-    timeline.claim("the epoch rose", held.epoch > first_epoch);
+    timeline.claim("the new lease has a higher epoch", held.epoch > first_epoch);
     // The dead holder may have renewed just before it was killed, and could have acted for one ttl
     // from then on; it may also have renewed an interval before.
     let interval = Duration::from_millis(TtlAsk::default_interval_ms(ttl.as_millis() as u64));
     let budget = Duration::from_millis(250);
     let earliest = ttl.saturating_sub(interval).saturating_sub(budget);
-    timeline.claim("the two never overlapped", gap >= earliest);
+    timeline.claim("the two clients never held the lease at the same time", gap >= earliest);
     Ok(held.epoch)
 }
 
@@ -105,7 +112,8 @@ async fn leader_dies(
     regent_lab::signal(node, Fault::Kill)
         .map_err(|error| from_lab("cannot kill the leader", error))?;
     let killed = Instant::now();
-    timeline.at(killed, format!("node {before}, the leader, is killed (SIGKILL, pid {pid})"));
+    timeline
+        .at(killed, format!("coordinator {before}, the leader, is killed (SIGKILL, pid {pid})"));
     let after = loop {
         let seen = regent_lab::view(lab, &connections).await;
         let alive = seen.nodes.iter().find(|node| node.id == seen.leader && node.pid.is_some());
@@ -117,19 +125,23 @@ async fn leader_dies(
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     };
-    timeline.say(format!("node {after} leads, {} ms later", killed.elapsed().as_millis()));
+    timeline.say(format!(
+        "coordinator {after} is the new leader, {} ms after the kill",
+        killed.elapsed().as_millis()
+    ));
     // Longer than the lease would have lasted without renewals.
     let quiet = second.quiet_for(ttl * 3 / 2).await;
-    timeline.claim("the holder kept its lease over the change of leader", quiet);
+    timeline.claim("the second client kept its lease while the leader changed", quiet);
     let row = read(&connections, after).await?;
     let same = row.epoch.is_some_and(|now| {
         (now.incarnation, now.revision) == (epoch.incarnation, epoch.revision.0)
     });
-    timeline.claim("its epoch is still in force", same && row.holder.is_some());
+    timeline.claim("the lease still has the same epoch", same && row.holder.is_some());
     let (_, _, healed) =
         regent_lab::heal(dir).await.map_err(|error| from_lab("cannot heal the lab", error))?;
     let started: Vec<_> = healed.started.iter().map(ToString::to_string).collect();
-    timeline.say(format!("node {} is started again and follows", started.join(", ")));
+    timeline
+        .say(format!("coordinator {} is restarted and rejoins the cluster", started.join(", ")));
     Ok(())
 }
 
@@ -137,17 +149,19 @@ async fn smallest_ttl(connections: &Connections, node: u64) -> Outcome<Duration>
     let status = connections
         .status(node)
         .await
-        .ok_or_else(|| CliError::unreachable("the leader does not answer"))?;
+        .ok_or_else(|| CliError::unreachable("the leader is not responding"))?;
     Ok(Duration::from_millis(status.least_ttl_ms))
 }
 
 async fn read(connections: &Connections, node: u64) -> Outcome<v1::Election> {
-    let channel = connections.channel(node).ok_or_else(|| CliError::internal("no such node"))?;
+    let channel = connections
+        .channel(node)
+        .ok_or_else(|| CliError::internal("the lab has no such coordinator"))?;
     let request = v1::LeaderRequest { election: ELECTION.to_owned(), read: None };
     let answer = method::LEADER
         .call(channel, &request)
         .await
-        .map_err(|status| from_status("read the election", "the node", &status))?;
+        .map_err(|status| from_status("read the election", "the coordinator", &status))?;
     Ok(answer.into_inner().election.unwrap_or_default())
 }
 
@@ -155,7 +169,7 @@ async fn wait_queued(connections: &Connections, node: u64) -> Outcome {
     let begun = Instant::now();
     while read(connections, node).await?.queue.is_empty() {
         if begun.elapsed() > PATIENCE {
-            return Err(CliError::internal("the second client never came into the queue"));
+            return Err(CliError::internal("the second client never joined the queue"));
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -164,7 +178,7 @@ async fn wait_queued(connections: &Connections, node: u64) -> Outcome {
 
 /// The other client: sees every change, and says what it saw.
 async fn observe(channel: Option<tonic::transport::Channel>, timeline: Arc<Timeline>) -> Outcome {
-    let channel = channel.ok_or_else(|| CliError::internal("no such node"))?;
+    let channel = channel.ok_or_else(|| CliError::internal("the lab has no such coordinator"))?;
     let request = v1::ObserveRequest {
         election: ELECTION.to_owned(),
         prefix: String::new(),
@@ -174,7 +188,7 @@ async fn observe(channel: Option<tonic::transport::Channel>, timeline: Arc<Timel
     let mut stream = method::OBSERVE
         .open(channel, &request)
         .await
-        .map_err(|status| from_status("observe", "the node", &status))?
+        .map_err(|status| from_status("watch the election", "the coordinator", &status))?
         .into_inner();
     let mut last = String::new();
     // Ends with the node it watches; by then the lease has moved.
@@ -182,10 +196,10 @@ async fn observe(channel: Option<tonic::transport::Channel>, timeline: Arc<Timel
         let Some(Event::Change(change)) = message.event else { continue };
         let seen = match change.election.and_then(|row| row.holder) {
             Some(holder) => format!(
-                "{} under epoch {}{}",
+                "{} holds the lease (epoch {}){}",
                 text::value(&holder.value),
                 holder.epoch.as_ref().map(text::epoch).unwrap_or_default(),
-                if holder.confirmed { "" } else { ", not acting yet" },
+                if holder.confirmed { "" } else { ", but has not confirmed it yet" },
             ),
             None => "nobody".to_owned(),
         };

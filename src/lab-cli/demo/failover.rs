@@ -49,25 +49,26 @@ pub async fn show(dir: &Path, timeline: &Arc<Timeline>) -> Outcome {
     let writer = Writer::start(scene.access.clone(), scene.table.clone(), Pace::STEADY);
     let begun = Instant::now();
     if writer.acked_since(begun, PATIENCE).await.is_none() {
-        return Err(
-            CliError::internal("no row was acknowledged").because(troubles(&writer.ledger()))
-        );
+        return Err(CliError::internal("the client could not commit any row")
+            .because(troubles(&writer.ledger())));
     }
     tokio::time::sleep(CALM).await;
     let rows = writer.ledger().summary().acked;
-    timeline.say(format!("a client writes a row each 5 ms {}; {rows} are acknowledged", scene.way));
+    timeline
+        .say(format!("a client inserts a row every 5 ms {}; {rows} committed so far", scene.way));
 
     let (kill, old) = kill_primary(&scene, timeline).await?;
     let watch = Watch::start(&scene, old, kill, timeline);
     let first = first_ack(&writer, kill, old).await;
     let Some((at, new)) = first else {
         timeline.claim("another instance took over", false);
-        return Err(CliError::internal("no other instance acknowledged a row")
+        return Err(CliError::internal("no other instance committed a row")
             .because(troubles(&writer.ledger())));
     };
     let id = |at: usize| scene.databases.instances[at].id.clone();
     let later = kill.ms(at);
-    timeline.at(at, format!("{} acknowledges the first row, {later} ms after the kill", id(new)));
+    timeline
+        .at(at, format!("{} commits the client's next row, {later} ms after the kill", id(new)));
     timeline.claim("another instance took over", new != old);
     tokio::time::sleep(SETTLED).await;
     drop(watch);
@@ -93,10 +94,11 @@ pub async fn show(dir: &Path, timeline: &Arc<Timeline>) -> Outcome {
         lost: verdict.lost.len(),
     };
     timeline.report(report.to_json(), &report.to_string());
-    timeline.claim("the old primary was proven out before another was granted", report.is_proven());
+    timeline
+        .claim("the old primary was fenced before the new one was promoted", report.is_proven());
     timeline.claim("no acknowledged row is lost", verdict.lost.is_empty() && report.rows.acked > 0);
     timeline.claim(
-        "no row is there twice, and none that was refused",
+        "no row is duplicated, and no rejected row was stored",
         verdict.twice.is_empty() && verdict.refused_but_there.is_empty(),
     );
     Ok(())
@@ -125,12 +127,13 @@ async fn set_up(dir: &Path, timeline: &Arc<Timeline>) -> Outcome<Scene> {
     let say = |step: String| timeline.say(step);
     let (lab, view) = regent_lab::up_with(&plan, &wanted, &say)
         .await
-        .map_err(|error| from_lab("cannot make the lab", error))?;
-    let databases = lab.databases.clone().ok_or_else(|| CliError::internal("no databases"))?;
+        .map_err(|error| from_lab("cannot create the lab", error))?;
+    let databases =
+        lab.databases.clone().ok_or_else(|| CliError::internal("the lab has no databases"))?;
     let seen = view.databases.as_ref().and_then(DatabasesView::primary);
     let primary = seen.map_or("nobody", |one| one.id.as_str());
     timeline.say(format!(
-        "{primary} is primary of {} in mode quorum, {} standbys stream",
+        "{primary} is the primary of {}, with {} standbys and synchronous replication",
         databases.service,
         databases.instances.len() - 1
     ));
@@ -142,7 +145,10 @@ async fn set_up(dir: &Path, timeline: &Arc<Timeline>) -> Outcome<Scene> {
         }
     };
     let table = Table::fresh("demo");
-    table.create(&access, PATIENCE).await.or_internal(|| "cannot make a table".to_owned())?;
+    table
+        .create(&access, PATIENCE)
+        .await
+        .or_internal(|| "cannot create the test table".to_owned())?;
     let operator = Operator::of(&lab)?;
     Ok(Scene { lab, databases, table, operator, access, way })
 }
@@ -151,7 +157,7 @@ async fn set_up(dir: &Path, timeline: &Arc<Timeline>) -> Outcome<Scene> {
 async fn kill_primary(scene: &Scene, timeline: &Timeline) -> Outcome<(Kill, usize)> {
     let view = wait_redundant(&scene.lab, PATIENCE, &|_| {})
         .await
-        .map_err(|error| from_lab("the lab is not well", error.into()))?;
+        .map_err(|error| from_lab("the lab is not healthy", error.into()))?;
     let primary = view.primary().map_or("", |one| one.id.as_str());
     let all = &scene.databases.instances;
     let at = all
@@ -162,9 +168,10 @@ async fn kill_primary(scene: &Scene, timeline: &Timeline) -> Outcome<(Kill, usiz
     let count = signal_host(&scene.lab, &all[at], Fault::Kill)
         .map_err(|error| from_lab("cannot kill the primary", error.into()))?;
     if count == 0 {
-        return Err(CliError::internal(format!("no process of {primary} was there")));
+        return Err(CliError::internal(format!("found no process of {primary} to kill")));
     }
-    let what = format!("the host of {primary} dies: SIGKILL to agent, fencer, PostgreSQL");
+    let what =
+        format!("crashing the host of {primary}: SIGKILL to PostgreSQL and Regent's processes");
     timeline.at(kill.at, what);
     Ok((kill, at))
 }
@@ -195,8 +202,12 @@ async fn watch_agents(databases: Databases, dead: usize, timeline: Arc<Timeline>
             let answer = http::get(&instance.http, "/primary", ANSWER).await;
             let now = answer.is_some_and(|answer| answer.code == 200);
             if now != primary[at] {
-                let word = if now { "it is primary, and open" } else { "it is not primary" };
-                timeline.say(format!("the agent of {} says: {word}", instance.id));
+                let word = if now {
+                    "is now the primary and accepts connections"
+                } else {
+                    "no longer reports that it is the primary"
+                };
+                timeline.say(format!("{} {word}", instance.id));
             }
             primary[at] = now;
         }
@@ -224,10 +235,12 @@ fn phase_text(operation: &v1::Operation, began: &v1::PhaseBegan) -> String {
     let from = &operation.from;
     match began.phase() {
         Phase::Fence => {
-            format!("detected: {}; {from} is fenced: standbys let go of it", operation.verdict)
+            format!("failure detected ({}); the standbys detach from {from}", operation.verdict)
         }
-        Phase::Promote => format!("{from} is proven out: {} may be primary", operation.to),
-        Phase::Repair => format!("{} is promoted, and verified", operation.to),
+        Phase::Promote => {
+            format!("{from} is fenced and can no longer commit; promoting {}", operation.to)
+        }
+        Phase::Repair => format!("{} is promoted, and a test commit has succeeded", operation.to),
         _ => format!("the {} is in phase {}", operation.kind, began.phase),
     }
 }
@@ -250,7 +263,7 @@ async fn first_ack(writer: &Writer, kill: Kill, old: usize) -> Option<(Instant, 
 async fn rejoin(dir: &Path, scene: &Scene, old: usize, timeline: &Timeline) -> Outcome<Duration> {
     let id = &scene.databases.instances[old].id;
     let begun = Instant::now();
-    timeline.say(format!("the host of {id} is back: its agent is started"));
+    timeline.say(format!("restarting the host of {id}"));
     let mut lab = Lab::open(dir).map_err(|error| from_lab("cannot open the lab", error.into()))?;
     let failed = |error: regent_lab::databases::DatabaseError| {
         from_lab("the old primary did not come back", error.into())
@@ -259,7 +272,10 @@ async fn rejoin(dir: &Path, scene: &Scene, old: usize, timeline: &Timeline) -> O
     let view = wait_redundant(&lab, REDUNDANT, &|_| {}).await.map_err(failed)?;
     let standby = view.instances.iter().any(|one| one.id == *id && one.is_standby());
     let took = begun.elapsed();
-    timeline.say(format!("{id} streams from the new primary, {} ms later", took.as_millis()));
+    timeline.say(format!(
+        "{id} streams from the new primary, {} ms after its restart",
+        took.as_millis()
+    ));
     timeline.claim("the old primary is back as a standby", standby);
     Ok(took)
 }
@@ -271,5 +287,5 @@ fn is_after(operation: &v1::Operation, kill: Kill) -> bool {
 
 fn troubles(ledger: &Ledger) -> String {
     let most = ledger.errors().iter().max_by_key(|(_, count)| **count);
-    most.map_or_else(|| "nothing was answered".to_owned(), |(why, _)| why.clone())
+    most.map_or_else(|| "no server responded".to_owned(), |(why, _)| why.clone())
 }

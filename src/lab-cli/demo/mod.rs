@@ -24,23 +24,23 @@ use timeline::Timeline;
 /// Options of `demo`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Makes a lab of three nodes and three PostgreSQL instances, lets a client write into it (through
-HAProxy where that is installed), kills the primary's host, and shows what happens until the old
+Starts three coordinators, three PostgreSQL instances and a client that writes to them (through
+HAProxy, if it is installed). Then kills the primary's host, and shows the failover until the old
 primary is back as a standby.
-Everything runs on this machine, in a temporary directory, and is gone afterwards.
-Exit code 0 means that everything was as claimed: no acknowledged row was lost.
+Everything runs on this machine, in a temporary directory, and is removed afterwards.
+Exit code 0 means that every check passed; with PostgreSQL, that no acknowledged row was lost.
 ")]
 pub struct Args {
-    /// Where to work; default: a new temporary directory
+    /// Working directory [default: a new temporary directory]
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
-    /// The database. Valkey needs root, and may lose writes within the bound that Regent shows
+    /// Database engine. Valkey needs root, and may lose writes up to the limit that the demo shows
     #[arg(long, value_enum, default_value_t, conflicts_with_all = ["elections", "console"])]
     pub engine: EngineName,
-    /// Without a database: clients hold a lease, its holder and the leader are killed
+    /// Show leader election without a database: kill a lease's holder, then the leading coordinator
     #[arg(long)]
     pub elections: bool,
-    /// Keep a lab of two regions running until Ctrl-C, and cause its faults in the web console
+    /// Keep a lab of two regions running until Ctrl-C, and inject faults from the web console
     #[arg(long, conflicts_with = "elections")]
     pub console: bool,
 }
@@ -52,7 +52,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let timeline = Arc::new(Timeline::new(context.out));
     let told = tokio::select! {
         told = show(&dir, &timeline, args.elections, args.engine) => told,
-        () = stop.told() => Err(CliError::refused("the demo was told to stop")),
+        () = stop.told() => Err(CliError::refused("the demo was interrupted")),
     };
     let cleaned = clean_up(&dir, &timeline).await;
     timeline.finish();
@@ -84,7 +84,7 @@ fn new_dir(given: Option<PathBuf>) -> Outcome<PathBuf> {
     let dir = given.unwrap_or_else(|| std::env::temp_dir().join(name));
     if Lab::exists(&dir) {
         // Not ours: it must not be cleaned up in the end.
-        return Err(from_lab("cannot show anything", regent_lab::LabError::Exists { dir }));
+        return Err(from_lab("cannot start the demo", regent_lab::LabError::Exists { dir }));
     }
     Ok(dir)
 }
@@ -109,6 +109,6 @@ async fn clean_up(dir: &Path, timeline: &Timeline) -> Outcome {
         return Ok(());
     }
     let ended = regent_lab::down(dir).await.map_err(|error| from_lab("cannot clean up", error))?;
-    timeline.say(format!("{ended} processes ended, {} removed", dir.display()));
+    timeline.say(format!("stopped {ended} processes and removed {}", dir.display()));
     Ok(())
 }

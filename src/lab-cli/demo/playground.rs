@@ -78,17 +78,21 @@ impl Playground {
             ..Plan::default()
         };
         let made = regent_lab::up_with(&plan, &wanted, &|step| timeline.say(step)).await;
-        let (lab, _) = made.map_err(|error| from_lab("cannot make the lab", error))?;
-        let all = lab.databases.as_ref().ok_or_else(|| CliError::internal("no databases"))?;
+        let (lab, _) = made.map_err(|error| from_lab("cannot create the lab", error))?;
+        let all =
+            lab.databases.as_ref().ok_or_else(|| CliError::internal("the lab has no databases"))?;
         if wanted.cutovers.backups {
             back_up(&lab.binary, &all.instances[0], timeline).await?;
         }
         let (access, table) =
             (all.through_haproxy().unwrap_or_else(|| all.access()), Table::fresh("demo"));
-        table.create(&access, PATIENCE).await.or_internal(|| "cannot make a table".to_owned())?;
+        table
+            .create(&access, PATIENCE)
+            .await
+            .or_internal(|| "cannot create the test table".to_owned())?;
         let (began, writer) = (Instant::now(), Writer::start(access, table, PACE));
         timeline.say(format!(
-            "a client writes; try: regent lab exec --dir {} -- status",
+            "a client is writing rows; try: regent lab exec --dir {} -- status",
             dir.display()
         ));
         Ok(Self { dir: lab.dir, writer, began, cannot_cut, cut_zones: Mutex::default() })
@@ -144,7 +148,9 @@ impl Playground {
         let mut meant = hosts(&lab);
         meant.retain(|it| ["all", &it.name, &it.zone, &it.region].contains(&target));
         if meant.is_empty() {
-            return Err(CliError::usage(format!("the lab has nothing named {target:?}")));
+            return Err(CliError::usage(format!(
+                "the lab has no host, zone or region named {target:?}"
+            )));
         }
         let done = match action {
             "kill" => kill(&lab, &meant),
@@ -168,7 +174,10 @@ async fn back_up(binary: &Path, primary: &LabInstance, timeline: &Timeline) -> O
     command.args(["agent", "backup", "--config"]).arg(primary.config()).kill_on_drop(true);
     let output = command.output().await.or_internal(|| "cannot start the backup".to_owned())?;
     if !output.status.success() {
-        timeline.say(format!("the lab has no backup: {}", String::from_utf8_lossy(&output.stderr)));
+        timeline.say(format!(
+            "the backup failed, so the lab has none: {}",
+            String::from_utf8_lossy(&output.stderr)
+        ));
     }
     Ok(())
 }

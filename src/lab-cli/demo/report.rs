@@ -96,27 +96,31 @@ impl Report {
 impl fmt::Display for Report {
     fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (old, new) = (&self.old, &self.new);
-        writeln!(to, "\nAfter the kill of {old}")?;
+        writeln!(to, "\nTime since {old} was killed")?;
         if let Some(told) = &self.operation {
             let mut step = |what: &str, ms: Option<i128>, how: String| {
                 let ms = ms.map_or_else(|| "never".to_owned(), |ms| format!("{ms} ms"));
                 writeln!(to, "  {what:<20}{ms:>9}   {how}")
             };
             step("detected", told.detected_ms, format!("{}: {}", told.verdict, told.reason))?;
-            step("old primary is out", told.fenced_ms, told.out.clone())?;
+            step("old primary fenced", told.fenced_ms, told.out.clone())?;
             step("promoted", told.promoted_ms, format!("{new}: {}", told.complete))?;
         } else {
-            writeln!(to, "  the nodes tell of no role change")?;
+            writeln!(to, "  the coordinators recorded no failover")?;
         }
         let first = format!("{} ms", self.first_write_ms);
         writeln!(to, "  {:<20}{first:>9}   {new}, {}", "first write", self.way)?;
         let back = format!("{} ms", self.rejoined_ms);
-        writeln!(to, "  {:<20}{back:>9}   {old} as a standby, since it was started", "rejoined")?;
-        writeln!(to, "Rows of the client")?;
+        writeln!(
+            to,
+            "  {:<20}{back:>9}   {old} as a standby (time since its restart)",
+            "rejoined"
+        )?;
+        writeln!(to, "Rows that the client wrote")?;
         writeln!(to, "  {:<20}{:>6}", "acknowledged", self.rows.acked)?;
         writeln!(to, "  {:<20}{:>6}", "of those, lost", self.lost)?;
         writeln!(to, "  {:<20}{:>6}", "refused", self.rows.failed)?;
-        let there = format!("no answer came; {} are there", self.unknown_and_there);
+        let there = format!("no reply; {} of them were committed", self.unknown_and_there);
         writeln!(to, "  {:<20}{:>6}      {there}", "unknown", self.rows.unknown)?;
         write!(to, "  {:<20}{:>6} ms", "longest pause", self.pause_ms)
     }
@@ -175,7 +179,7 @@ mod tests {
         let text = report().to_string();
         assert!(text.lines().all(|line| line.len() <= 80), "{text}");
         for line in
-            ["old primary is out     295 ms   its replication", "promoted                never"]
+            ["old primary fenced     295 ms   its replication", "promoted                never"]
         {
             assert!(text.contains(line), "{line}: {text}");
         }

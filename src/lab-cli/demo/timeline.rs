@@ -50,7 +50,7 @@ impl Timeline {
     /// Whether something is as it must be.
     pub fn claim(&self, what: &'static str, holds: bool) {
         let ms = self.ms(Instant::now());
-        self.print(&format!("{ms:>6} ms  {} {what}", if holds { "✓" } else { "✗ NOT SO:" }));
+        self.print(&format!("{ms:>6} ms  {} {what}", if holds { "✓" } else { "✗ CHECK FAILED:" }));
         self.kept().claims.push((what, holds));
     }
 
@@ -85,10 +85,10 @@ impl Timeline {
         if broken.is_empty() && !kept.claims.is_empty() {
             return Ok(());
         }
-        let error = CliError::internal("the demo was not as claimed");
+        let error = CliError::internal("the demo did not pass its checks");
         Err(broken
             .into_iter()
-            .fold(error, |error, (what, _)| error.because(format!("not so: {what}"))))
+            .fold(error, |error, (what, _)| error.because(format!("check failed: {what}"))))
     }
 
     fn print(&self, line: &str) {

@@ -46,26 +46,26 @@ pub async fn show(dir: &Path, timeline: &Timeline) -> Outcome {
         cutovers: Default::default(),
     };
     let made = regent_lab::up_with(&plan, &wanted, &|step| timeline.say(step)).await;
-    let (mut lab, view) = made.map_err(|error| from_lab("cannot make the lab", error))?;
+    let (mut lab, view) = made.map_err(|error| from_lab("cannot create the lab", error))?;
     if view.databases.iter().flat_map(|all| &all.instances).any(|one| !one.armed) {
         return Err(CliError::usage("the fencer cannot prove that a server has stopped")
             .hint("run the demo as root, or in a container with CAP_SYS_ADMIN"));
     }
-    let databases = lab.databases.clone().ok_or_else(|| CliError::internal("no databases"))?;
+    let databases =
+        lab.databases.clone().ok_or_else(|| CliError::internal("the lab has no databases"))?;
     let sentinels = Vec::from_iter(lab.nodes.iter().filter_map(|node| node.sentinel.clone()));
     let scene = Scene { databases, ledger: Mutex::default(), timeline };
-    timeline.say("a client finds the primary as from Sentinel, and writes each 5 ms");
+    timeline.say("a client finds the primary with the Sentinel protocol, and writes every 5 ms");
     let faults = async {
         let (server, host) =
             (scene.kill(&mut lab, false).await?, scene.kill(&mut lab, true).await?);
-        let text =
-            "Replication is asynchronous, so Regent promises a bounded loss, and never zero.";
+        let text = "Replication is asynchronous, so Regent limits the loss but cannot rule it out.";
         timeline.report(json!({ "server": server, "host": host }), text);
         Ok(())
     };
     tokio::select! {
         shown = faults => shown,
-        () = scene.write(&sentinels) => Err(CliError::internal("no node answers as Sentinel")),
+        () = scene.write(&sentinels) => Err(CliError::internal("no coordinator acts as Sentinel")),
     }
 }
 
@@ -109,7 +109,7 @@ impl Scene<'_> {
     async fn kill(&self, lab: &mut Lab, whole_host: bool) -> Outcome<Value> {
         let (timeline, all) = (self.timeline, &self.databases.instances);
         let failed =
-            |error: databases::DatabaseError| from_lab("the lab is not well", error.into());
+            |error: databases::DatabaseError| from_lab("the lab is not healthy", error.into());
         let first = self.ledger.lock().attempts().len();
         sleep(CALM).await;
         let at = self.next_ack(None).await?.host;
@@ -126,9 +126,9 @@ impl Scene<'_> {
         let (new, pause_ms) = (&all[next.host].id, (next.done - killed).as_millis());
         timeline.say(format!("{new} acknowledges a write, {pause_ms} ms after the kill"));
         let shown = Operator::of(lab)?.newest().await.unwrap_or_default();
-        timeline.say(format!("the proof that {} is out: {}", old.id, shown.out));
+        timeline.say(format!("{} is fenced: {}", old.id, shown.out));
         timeline.claim(
-            "the old primary was proven out before another was granted",
+            "the old primary was fenced before the new one was promoted",
             !shown.out.is_empty(),
         );
         databases::revive(lab).map_err(failed)?;
@@ -147,10 +147,11 @@ impl Scene<'_> {
         let span = lost.first().zip(lost.last()).map(|(one, last)| last.begun - one.done);
         let (acked, lost, bound_ms) = (acked.len(), lost.len(), shown.loss.and_then(|it| it.ms));
         let bound = bound_ms.map_or("none".to_owned(), crate::duration::human);
-        timeline
-            .say(format!("{lost} of {acked} acknowledged writes are lost; the bound was {bound}"));
+        timeline.say(format!(
+            "{lost} of {acked} acknowledged writes are lost; Regent's loss bound was {bound}"
+        ));
         let is_within = bound_ms.is_some_and(|ms| span < Some(Duration::from_millis(ms)));
-        timeline.claim("the loss is within the bound that was shown", is_within);
+        timeline.claim("the loss is within that bound", is_within);
         Ok(
             json!({ "first_write_ms": pause_ms, "acked": acked, "lost": lost, "bound_ms": bound_ms }),
         )

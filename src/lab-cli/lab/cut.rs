@@ -17,8 +17,9 @@ Examples:
   regent lab cut --dir /tmp/lab pg1 --from pg2 --from node-3
   regent lab cut --dir /tmp/lab node-1 --from b --one-way
 
-A machine is an instance (pg1), a node (node-1), or `client`, where this command runs; a zone (a)
-means all of its machines, which still reach each other. Cuts add up; `regent lab heal` mends all.
+A machine is an instance (`pg1`), a coordinator (`node-1`), or `client`, where this command runs.
+A zone (`a`) means all of its machines, which can still reach each other. Earlier partitions stay
+in place until `regent lab heal` removes them all.
 ")]
 pub struct Args {
     /// Directory of the lab
@@ -27,24 +28,30 @@ pub struct Args {
     /// Machine or zone to cut off
     #[arg(value_name = "MACHINE")]
     pub who: String,
-    /// Cut it off only from this machine or zone; can be repeated; default: from all others
+    /// Cut it off only from this machine or zone; repeatable [default: all others]
     #[arg(long, value_name = "MACHINE")]
     pub from: Vec<String>,
-    /// Drop only the packets that it sends; it still hears the others
+    /// Drop only the packets that it sends; it still receives packets
     #[arg(long)]
     pub one_way: bool,
 }
 
 /// Runs it.
 pub fn run(context: &Context, args: Args) -> Outcome {
-    let what = "cannot cut links";
+    let what = "cannot create the network partition";
     let lab = open(&args.dir)?;
     let network = lab.network.as_ref().ok_or(NetworkError::None);
     let cut = Cut { who: args.who, from: args.from, one_way: args.one_way };
     let pairs = network
         .and_then(|network| network.cut(std::slice::from_ref(&cut)))
         .map_err(|error| from_lab(what, error.into()))?;
-    let text = || format!("{} links of {} are cut (each direction is one)", pairs.len(), cut.who);
+    let text = || {
+        format!(
+            "dropping packets on {} links of {} (each direction counts as one link)",
+            pairs.len(),
+            cut.who
+        )
+    };
     context.out.value(|| json!({ "cut": pairs }), text);
     Ok(())
 }

@@ -11,7 +11,7 @@ pub enum EngineName {
     /// PostgreSQL
     #[default]
     Postgres,
-    /// Valkey or Redis, in lease mode. The nodes answer Sentinel's clients
+    /// Valkey or Redis, in lease mode. The coordinators serve the Sentinel protocol
     #[value(alias = "redis")]
     Valkey,
 }
@@ -19,13 +19,13 @@ pub enum EngineName {
 /// The engine of `lab up`.
 #[derive(Debug, clap::Args)]
 pub struct Choice {
-    /// The database
+    /// Database engine
     #[arg(long, value_enum, default_value_t, conflicts_with = "nodes_only")]
     engine: EngineName,
-    /// Run the database of this driver instead, in lease mode
+    /// Run another database through this driver program, in lease mode
     #[arg(long, value_name = "COMMAND", conflicts_with_all = ["nodes_only", "engine"])]
     driver: Option<String>,
-    /// That driver's settings, as a JSON object
+    /// Settings for --driver, as a JSON object
     #[arg(long, value_name = "JSON", default_value = "{}", requires = "driver",
           value_parser = driver::parse_settings)]
     driver_settings: serde_json::Value,

@@ -27,13 +27,13 @@ pub use operator::Operator;
 use show::{as_json, as_text};
 
 /// The remark of a lab without HAProxy. Without it, users would not know that a lab can have one.
-pub const NO_HAPROXY: &str = "no HAProxy is installed, so clients name every instance; \
-     to have it: sudo apt-get install haproxy";
+pub const NO_HAPROXY: &str = "HAProxy is not installed, so clients connect directly; \
+    to install it: sudo apt-get install haproxy";
 
 /// The verbs.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Make a lab: nodes in three zones, PostgreSQL with its agents, certificates, ready to use
+    /// Create and start a lab: coordinators, PostgreSQL instances, agents and certificates
     #[command(after_help = "\
 Examples:
   regent lab up --dir /tmp/lab
@@ -44,26 +44,26 @@ Examples:
   regent lab exec --dir /tmp/lab -- status
   regent lab down --dir /tmp/lab
 
--o json prints one object: nodes (id, zone, grpc, http, pid), service, policy, instances (id, zone,
-role, healthy, host, port, data_dir, agent_pid, fencer_pid, postmaster_pid), user, password, dbname,
-haproxy and envoy (write, read, pid; null without it), certificates, dir. The database must be installed.
-PostgreSQL needs version 13 or newer, and under root a user `postgres`. The login is not that of a --driver.
+-o json prints one object: `nodes` (id, zone, grpc, http, pid), service, policy, instances (id,
+zone, role, healthy, host, port, data_dir, agent_pid, fencer_pid, postmaster_pid), user, password,
+dbname, haproxy and envoy (write, read, pid; null if not used), certificates, dir. The login does
+not apply to a --driver. Install the database first (PostgreSQL 13+; root needs a user `postgres`).
 ")]
     Up(Up),
-    /// Show what runs: processes, roles, leader, primary
+    /// Show the lab's processes and their roles, and how to connect
     Status(Dir),
-    /// Run any verb with the lab's identity
+    /// Run a regent command against the lab, with the lab's certificates
     #[command(after_help = "\
 Examples:
   regent lab exec --dir /tmp/lab -- status
   regent lab exec --dir /tmp/lab --as client -- election campaign billing --value me --hold
 ")]
     Exec(Exec),
-    /// Drop packets between machines (of a lab that was made with --network)
+    /// Create a network partition between machines (needs `lab up --network`)
     Cut(cut::Args),
-    /// Delay the packets of machines and lose some (of a lab that was made with --network)
+    /// Add latency or packet loss to a machine's network (needs `lab up --network`)
     Slow(slow::Args),
-    /// Mend what is cut, start what died, thaw what is frozen, wait until all is well
+    /// Remove partitions, restart or resume processes, and wait until the lab is healthy
     Heal(Dir),
     /// Stop the lab's processes and remove its directory
     Down(Dir),
@@ -80,62 +80,62 @@ pub struct Dir {
 /// Options of `lab up`.
 #[derive(Debug, clap::Args)]
 pub struct Up {
-    /// Directory of the lab: new, or empty
+    /// Directory of the lab; must be new or empty
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
-    /// Coordinator nodes only, no database
+    /// Start only coordinators, without a database
     #[arg(long)]
     pub nodes_only: bool,
     /// The engine.
     #[command(flatten)]
     pub engine: engine::Choice,
-    /// How many nodes
+    /// Number of coordinators
     #[arg(long, default_value_t = 3)]
     pub nodes: u64,
-    /// How many nodes in each region
+    /// Number of coordinators in each region
     #[arg(long, value_name = "eu:2,us:2,ap:1", conflicts_with = "nodes")]
     pub regions: Option<Counts>,
-    /// How many database instances, each in its own zone; or how many in each region: eu:3,us:2
+    /// Number of instances (one per zone), or a number per region: eu:3,us:2
     #[arg(long, default_value = "3", value_name = "INSTANCES", conflicts_with = "nodes_only")]
     pub instances: Counts,
-    /// Make the instances of each region a service of their own, with an empty database and a superuser
-    /// `admin`: the two sites for a pair. It needs PostgreSQL 17, and has no proxy
+    /// Create one service per region, to use as the two sites of a pair. Each has an empty database
+    /// and a superuser `admin`, but no proxy. Needs PostgreSQL 17
     #[arg(long, conflicts_with_all = ["nodes_only", "mode", "haproxy", "envoy"])]
     pub sites: bool,
-    /// Give the service an archive with pgBackRest, and a superuser `admin`
+    /// Set up a pgBackRest archive and a superuser `admin`
     #[arg(long, conflicts_with_all = ["nodes_only", "sites"])]
     pub backups: bool,
-    /// Prepare the service for an upgrade to this major version of PostgreSQL, with a superuser `admin`
+    /// Prepare for an upgrade to this major PostgreSQL version; adds a superuser `admin`
     #[arg(long, value_name = "VERSION", conflicts_with_all = ["nodes_only", "sites"])]
     pub upgrade_to: Option<u32>,
-    /// How the database replicates. Only PostgreSQL has quorum mode
+    /// Replication mode. Only PostgreSQL has quorum mode
     #[arg(long, value_enum, default_value_t, conflicts_with = "nodes_only", default_value_ifs = [
         ("engine", ArgPredicate::from("valkey"), "lease"),
         ("engine", ArgPredicate::from("redis"), "lease"),
         ("driver", ArgPredicate::IsPresent, "lease"),
     ])]
     pub mode: ModeName,
-    /// How long a primary that falls silent keeps its right
+    /// How long the primary's lease lasts without a renewal
     #[arg(long, default_value = "3s", conflicts_with = "nodes_only",
           value_parser = crate::duration::parse)]
     pub ttl: Duration,
-    /// Put a HAProxy with a write port and a read port in front of the databases
+    /// Run HAProxy in front of the databases, with a write port and a read port
     #[arg(long, value_enum, default_value_t, conflicts_with = "nodes_only")]
     pub haproxy: FrontName,
-    /// Also put this Envoy in front of the databases, with ports of its own
+    /// Also run this Envoy executable as a proxy, on separate ports
     #[arg(long, value_name = "PROGRAM", conflicts_with = "nodes_only")]
     pub envoy: Option<PathBuf>,
-    /// If the databases cannot be made, keep everything for a look at it
+    /// If the databases fail to start, keep the lab so that you can inspect it
     #[arg(long, conflicts_with = "nodes_only")]
     pub keep: bool,
-    /// Give every node and instance a network namespace of its own, so that `lab cut` can cut links
+    /// Run each coordinator and instance in its own network namespace, for `lab cut`
     #[arg(long)]
     pub network: bool,
-    /// How long a packet takes from one region to another; for each two, or for some of them
+    /// One-way network delay between regions, for some or all pairs of regions
     #[arg(long, value_name = "eu-us=40ms", value_delimiter = ',', value_parser = delay,
           requires = "network", requires = "regions")]
     pub delay: Vec<Delay>,
-    /// How fast the nodes find a new leader
+    /// Raft timing, which sets how fast the coordinators elect a new leader
     #[arg(long, value_enum, default_value_t)]
     pub profile: ProfileName,
 }
@@ -143,12 +143,12 @@ pub struct Up {
 /// A Raft profile.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum ProfileName {
-    /// Zones of one region
+    /// For coordinators in the zones of one region
     #[default]
     Lan,
-    /// One building
+    /// For coordinators in one building
     Fast,
-    /// Regions
+    /// For coordinators in several regions
     Wan,
 }
 
@@ -165,10 +165,10 @@ impl From<ProfileName> for Profile {
 /// How a database replicates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum ModeName {
-    /// Synchronous: a failover loses nothing
+    /// Synchronous: a failover loses no acknowledged commit
     #[default]
     Quorum,
-    /// Asynchronous: a failover waits for a proof that the old primary is out
+    /// Asynchronous: a failover waits until the old primary has provably stopped
     Lease,
 }
 
@@ -184,12 +184,12 @@ impl From<ModeName> for Mode {
 /// Whether HAProxy is put in front of the databases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum FrontName {
-    /// Where it is installed; a lab without it says so
+    /// Use HAProxy if it is installed; otherwise print a note
     #[default]
     Auto,
-    /// Always: no lab without it
+    /// Fail if HAProxy is not installed
     Require,
-    /// Never
+    /// Do not use HAProxy
     Off,
 }
 
@@ -209,27 +209,27 @@ pub struct Exec {
     /// Directory of the lab
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
-    /// Identity of the lab to use
+    /// Role whose certificate the command uses
     #[arg(long = "as", value_enum, default_value_t, value_name = "ROLE")]
     pub identity: Identity,
-    /// The verb and its options
-    #[arg(last = true, required = true, value_name = "VERB")]
+    /// The regent command and its options
+    #[arg(last = true, required = true, value_name = "COMMAND")]
     pub verb: Vec<String>,
 }
 
 /// An identity that every lab has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Identity {
-    /// Everything a person may do
+    /// Can run every administrative command
     #[default]
     Admin,
-    /// Declares services, runs operations
+    /// Can declare services and run operations
     Operator,
-    /// Campaigns and holds leases
+    /// Can take part in elections and hold leases
     Client,
-    /// Reads everything
+    /// Can read everything
     Auditor,
-    /// Follows routes
+    /// Can watch routes
     Router,
 }
 
@@ -281,9 +281,9 @@ async fn up(context: &Context, args: Up) -> Outcome {
         sentinel: engine == Engine::Valkey,
         launcher: None,
     };
-    let failed = |error| from_lab("cannot make the lab", error);
+    let failed = |error| from_lab("cannot create the lab", error);
     let (lab, view) = if args.nodes_only {
-        let what = format!("{} nodes: certificates, processes, a leader", plan.nodes);
+        let what = format!("starting {} coordinators and waiting for a leader", plan.nodes);
         let _turning = progress::turning(context.out, &what);
         regent_lab::up(&plan).await.map_err(failed)?
     } else {
@@ -299,7 +299,7 @@ async fn up(context: &Context, args: Up) -> Outcome {
             cutovers: Cutovers { backups: args.backups, upgrade_to: args.upgrade_to },
         };
         // One line that changes on a terminal, a line for each step elsewhere.
-        let turning = progress::turning(context.out, "making the lab");
+        let turning = progress::turning(context.out, "creating the lab");
         let say = |step: String| match context.out.shows_progress() {
             true => turning.say(&step),
             false => context.out.note(&step),
@@ -316,7 +316,7 @@ async fn up(context: &Context, args: Up) -> Outcome {
         || {
             let dir = lab.dir.display();
             format!(
-                "{}\ntry: regent lab exec --dir {dir} -- status\nend: regent lab down --dir {dir}",
+                "{}\ntry: regent lab exec --dir {dir} -- status\nstop: regent lab down --dir {dir}",
                 as_text(&view)
             )
         },
@@ -385,7 +385,7 @@ async fn heal(context: &Context, args: Dir) -> Outcome {
             value
         },
         || {
-            let nodes = |ids: &[u64]| ids.iter().map(|id| format!("node {id}")).collect();
+            let nodes = |ids: &[u64]| ids.iter().map(|id| format!("coordinator {id}")).collect();
             let list = |nodes: Vec<String>, instances: &[String]| {
                 let all = [nodes, instances.to_vec()].concat();
                 if all.is_empty() { "none".to_owned() } else { all.join(", ") }
@@ -393,7 +393,7 @@ async fn heal(context: &Context, args: Dir) -> Outcome {
             let mut started = healed.instances.started_agents.clone();
             started.extend(healed.instances.started_proxies.iter().cloned());
             format!(
-                "started: {}; thawed: {}\n{}",
+                "started: {}; resumed: {}\n{}",
                 list(nodes(&healed.started), &started),
                 list(nodes(&healed.thawed), &healed.instances.thawed_instances),
                 as_text(&view)
@@ -410,14 +410,15 @@ async fn down(context: &Context, args: Dir) -> Outcome {
     let dir = args.dir.display();
     context.out.value(
         || json!({ "dir": args.dir, "ended": ended }),
-        || format!("{ended} processes ended, {dir} removed"),
+        || format!("stopped {ended} processes and removed {dir}"),
     );
     Ok(())
 }
 
 /// The binary that runs now: the lab's servers are the same.
 pub fn own_binary() -> Outcome<PathBuf> {
-    std::env::current_exe().or_internal(|| "cannot find this program's own file".to_owned())
+    std::env::current_exe()
+        .or_internal(|| "cannot find the path of the regent executable".to_owned())
 }
 
 /// Opens a lab for a verb.
@@ -438,16 +439,18 @@ pub fn from_lab(what: &str, error: LabError) -> CliError {
         LabError::Exists { .. } => {
             (CliError::refused(what), "stop it first: `regent lab down --dir D`")
         }
-        LabError::NotEmpty { .. } => (CliError::refused(what), "name a new directory"),
+        LabError::NotEmpty { .. } => (CliError::refused(what), "choose a new or empty directory"),
         LabError::Open(OpenError::None { .. }) => {
-            (CliError::usage(what), "make one: `regent lab up --dir D`")
+            (CliError::usage(what), "create one: `regent lab up --dir D`")
         }
         LabError::Regions(_) => (CliError::usage(what), "see `regent lab up --help`"),
         LabError::Size { .. } => (CliError::usage(what), "3 and 5 are the usual sizes"),
         LabError::NotReady { .. } => {
-            (CliError::unreachable(what), "look at `regent lab status` and the nodes' logs")
+            (CliError::unreachable(what), "check `regent lab status` and the coordinators' logs")
         }
-        LabError::Ports => (CliError::internal(what), "see which programs listen on 20000-32000"),
+        LabError::Ports => {
+            (CliError::internal(what), "check which programs listen on ports 20000-32000")
+        }
         LabError::Database(DatabaseError::Network(error)) | LabError::Network(error) => {
             from_network(what, error)
         }
@@ -468,7 +471,7 @@ fn from_network(what: &str, error: &NetworkError) -> (CliError, &'static str) {
             "install it (Debian, Ubuntu: sudo apt-get install iproute2 nftables vde2)",
         ),
         NetworkError::None => {
-            (CliError::usage(what), "make a lab whose links can be cut: `regent lab up --network`")
+            (CliError::usage(what), "create a lab with its own network: `regent lab up --network`")
         }
         NetworkError::Unknown { .. } => (CliError::usage(what), ""),
         _ => (CliError::internal(what), ""),
@@ -502,7 +505,8 @@ const fn database_hint(error: &DatabaseError) -> &'static str {
             "install one (Debian, Ubuntu: sudo apt-get install valkey-server, or redis-server)"
         }
         DatabaseError::Ground(GroundError::NoOwner) => {
-            "install PostgreSQL's package, which makes it, or run the lab as an ordinary user"
+            "install PostgreSQL's package, which creates that user, or run the lab as an \
+             ordinary user"
         }
         DatabaseError::Ground(GroundError::Closed { .. }) => {
             "choose a directory that every user may enter, for example below /tmp, or run chmod o+x on it"
@@ -511,9 +515,10 @@ const fn database_hint(error: &DatabaseError) -> &'static str {
         | DatabaseError::Init { .. }
         | DatabaseError::Died { .. }
         | DatabaseError::NotReady { .. } => {
-            "`regent lab up --keep` leaves the agents' logs (<dir>/*/agent.log) to be read"
+            "`regent lab up --keep` keeps the agents' logs (<dir>/*/agent.log) so that you can \
+             read them"
         }
-        DatabaseError::Ports => "see which programs listen on 20000-32000",
+        DatabaseError::Ports => "check which programs listen on ports 20000-32000",
         _ => "",
     }
 }

@@ -31,7 +31,7 @@ impl Operator {
         let databases =
             lab.databases.as_ref().ok_or_else(|| CliError::usage("the lab has no databases"))?;
         let service = ServiceName::parse(&databases.service)
-            .or_internal(|| "the lab's service has no name".to_owned())?;
+            .or_internal(|| "the name of the lab's service is not valid".to_owned())?;
         let all = lab.certificates();
         let tls = Tls::load(TlsFiles {
             cert: all.operator.cert,

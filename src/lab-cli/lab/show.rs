@@ -16,7 +16,16 @@ pub fn as_json(view: &View) -> Value {
 /// The nodes, the instances, the leader, and how to log in.
 pub fn as_text(view: &View) -> String {
     let mut table = Table::new([
-        "node", "zone", "role", "process", "pid", "grpc", "http", "applied", "memory", "cpu",
+        "coordinator",
+        "zone",
+        "role",
+        "process",
+        "pid",
+        "grpc",
+        "http",
+        "applied",
+        "memory",
+        "cpu",
     ]);
     for node in &view.nodes {
         table.row([
@@ -33,15 +42,18 @@ pub fn as_text(view: &View) -> String {
         ]);
     }
     let leader = match view.leader {
-        0 => "no node leads".to_owned(),
-        leader => format!("node {leader} leads"),
+        0 => "no coordinator is the leader".to_owned(),
+        leader => format!("coordinator {leader} is the leader"),
     };
     let sentinels = Vec::from_iter(view.nodes.iter().filter_map(|node| node.sentinel.as_deref()));
     let databases =
         view.databases.as_ref().map(|it| databases_text(it, &sentinels)).unwrap_or_default();
     let network = view.network.as_ref().map(|network| {
         let (net, id) = (network.net(), &network.id);
-        format!("network {net}, each machine in a namespace: ip netns exec {id}-MACHINE ...\n")
+        format!(
+            "network {net}, one namespace per machine; to enter one: ip netns exec {id}-MACHINE \
+             ...\n"
+        )
     });
     format!("{table}{leader}\n{}{databases}", network.unwrap_or_default())
 }
@@ -107,16 +119,17 @@ fn of_driver(view: &DatabasesView, sentinels: &[&str]) -> String {
     let mut text = String::new();
     if let Some(one) = view.primary().filter(|_| view.engine == Engine::Valkey) {
         text = format!(
-            "to the present primary:\n  redis-cli -u redis://{user}:{password}@{}:{}\n\
-             for Sentinel's clients, with the master name {service}:\n  {}\n",
+            "connect to the current primary:\n  redis-cli -u \
+             redis://{user}:{password}@{}:{}\naddresses for Sentinel clients, with the master \
+             name {service}:\n  {}\n",
             one.host,
             one.port,
             sentinels.join(",")
         );
     }
     if view.primary().is_some_and(|one| !one.armed) {
-        text +=
-            "without root no fence has a proof, so a failover asks, and a switchover is aborted\n";
+        text += "without root, Regent cannot prove that a server has stopped, so a failover waits \
+             for approval and a switchover is aborted\n";
     }
     text
 }
@@ -136,12 +149,12 @@ fn ways(view: &DatabasesView) -> String {
             _ => "DEAD".to_owned(),
         };
         text += &format!(
-            "to the primary, through {name} ({how}):\n  psql \"{login}{}/{}\"\n",
+            "connect to the primary through {name} ({how}):\n  psql \"{login}{}/{}\"\n",
             front.write, view.dbname,
         );
     }
     if !text.is_empty() {
-        text += "without it:\n";
+        text += "or connect without a proxy:\n";
     }
     format!(
         "{text}  psql \"{login}/{}?host={}&port={}&target_session_attrs=read-write\"\n",

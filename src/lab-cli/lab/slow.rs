@@ -18,21 +18,21 @@ Examples:
   regent lab slow --dir /tmp/lab pg3 --round-trip 40ms --loss 0.5
   regent lab slow --dir /tmp/lab client
 
-A machine is an instance (pg1), a node (node-1), or `client`, where this command runs; a zone (a)
-means all of its machines. Between two slow machines both delays count. Without options the line
-is fast again. The programs of the Debian package vde2 must be installed.
+A machine is an instance (`pg1`), a coordinator (`node-1`), or `client`, where this command runs.
+A zone (`a`) means all of its machines. Between two slow machines, the delays add up. Without
+options, the command removes the delay and the loss. It needs the Debian package vde2.
 ")]
 pub struct Args {
     /// Directory of the lab
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
-    /// Machine or zone
+    /// Machine or zone to slow down
     #[arg(value_name = "MACHINE")]
     pub machine: String,
-    /// Time of a packet and its answer on the way to the others
+    /// Round-trip time to add between this machine and the others
     #[arg(long, default_value = "0ms", value_parser = crate::duration::parse)]
     pub round_trip: Duration,
-    /// Packets of a hundred that are lost, in each direction
+    /// Percentage of packets to drop in each direction
     #[arg(long, value_name = "PERCENT", default_value_t = 0.0)]
     pub loss: f64,
 }
@@ -40,17 +40,21 @@ pub struct Args {
 /// Runs it.
 pub fn run(context: &Context, args: Args) -> Outcome {
     if !(0.0..=100.0).contains(&args.loss) {
-        return Err(CliError::usage(format!("--loss {} is no percentage", args.loss)));
+        return Err(CliError::usage(format!(
+            "--loss {} is not a percentage between 0 and 100",
+            args.loss
+        )));
     }
     let lab = open(&args.dir)?;
     let line = Line { round_trip: args.round_trip, loss_percent: args.loss };
     let network = lab.network.as_ref().ok_or(NetworkError::None);
-    let machines = network
-        .and_then(|network| network.lay(&args.machine, line))
-        .map_err(|error| from_lab("cannot change the line", error.into()))?;
+    let machines =
+        network.and_then(|network| network.lay(&args.machine, line)).map_err(|error| {
+            from_lab("cannot change the network delay or packet loss", error.into())
+        })?;
     let text = || {
         let (round_trip, loss) = (line.round_trip, line.loss_percent);
-        format!("{}: {round_trip:?} there and back, {loss} % lost", machines.join(", "))
+        format!("{}: {round_trip:?} round trip, {loss} % packet loss", machines.join(", "))
     };
     let shown = || {
         json!({

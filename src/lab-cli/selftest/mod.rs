@@ -27,12 +27,12 @@ Examples:
   regent selftest
   PGUSER=test PGPASSWORD=... PGDATABASE=test regent selftest --service scratch --duration 5m
 
-It needs an admin's certificate. It uses elections below `selftest/`, and deletes them at the end.
+The test needs an admin certificate. It creates elections under `selftest/` and then deletes them.
 With --service it also writes to two tables of that service, and switches its primary over.
-Exit codes: 0 passed, 1 a violation or a run that proved too little, 2 bad input, 3 no node reachable.
+Exit codes: 0 passed, 1 violation or inconclusive run, 2 bad input, 3 no coordinator reachable.
 ")]
 pub struct Args {
-    /// A scratch service, with `selftest` in its `policy.tags`
+    /// Also test this disposable service, which must have `selftest` in its `policy.tags`
     #[arg(long)]
     service: Option<String>,
     /// Connection string for that service, without a host
@@ -44,16 +44,16 @@ pub struct Args {
         hide_default_value = true
     )]
     dsn: String,
-    /// Authority that signed the database servers; the clients then use TLS
+    /// CA certificate that verifies the database servers; turns on TLS
     #[arg(long, env = "PGSSLROOTCERT", value_name = "FILE")]
     dsn_ca: Option<PathBuf>,
-    /// For how long it causes faults
+    /// How long to inject faults
     #[arg(long, default_value = "60s", value_parser = crate::duration::parse)]
     duration: Duration,
-    /// Also move the lead between the nodes. Each call of every client can then wait for a moment
+    /// Also move the leadership between coordinators. This can briefly delay all clients
     #[arg(long)]
     move_leader: bool,
-    /// A new directory for the report and the histories [default: selftest-TIME]
+    /// New directory for the report and the recorded requests [default: selftest-TIME]
     #[arg(long)]
     dir: Option<PathBuf>,
 }
@@ -65,7 +65,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let origin = Origin::of(&cluster).await;
     let verdict =
         judge_with(&dir, |files, verdict| page::page(files, verdict, &epochs, origin).html())
-            .or_internal(|| "cannot check the histories".to_owned())?;
+            .or_internal(|| "cannot check the recorded requests".to_owned())?;
     let page = dir.join(PAGE);
     context.out.value(
         || json!({ "verdict": verdict, "report": page }),
@@ -73,11 +73,10 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     );
     match verdict.outcome {
         Verdict::Pass => Ok(()),
-        Verdict::Violation => Err(CliError::refused("the cluster has broken a promise")
+        Verdict::Violation => Err(CliError::refused("the cluster violated one of its guarantees")
             .hint(format!("keep {}, and report it as a bug", dir.display()))),
-        Verdict::Void | Verdict::Broken => Err(CliError::refused("the test has proved too little")
-            .hint(
-                "run it again when `regent status` shows no problem, or with a longer --duration",
-            )),
+        Verdict::Void | Verdict::Broken => Err(CliError::refused("the test is inconclusive").hint(
+            "run it again when `regent status` shows no problem, or with a longer --duration",
+        )),
     }
 }

@@ -49,12 +49,12 @@ impl Nodes {
         let (client, prefix) =
             (cluster.client()?, format!("selftest/{:08x}/", rand::random::<u32>()));
         let status =
-            client.status().await.map_err(|error| from_call("ask for the status", &error))?;
+            client.status().await.map_err(|error| from_call("read the cluster status", &error))?;
         let first_record = audit::head(cluster).await?.number.max(1);
         let made = client
             .put_election(&name(&format!("{prefix}lease")), &Locality::default(), Expect::Any)
             .await;
-        made.map_err(|error| from_call("make an election", &error))?;
+        made.map_err(|error| from_call("create an election", &error))?;
         let ttl = Duration::from_millis(status.least_ttl_ms * 3 / 2);
         Ok(Self { client, prefix, first_record, ttl, vanish: Arc::default() })
     }
@@ -132,13 +132,13 @@ impl Nodes {
         if self.vanish.swap(false, Ordering::Relaxed) {
             return Err("no client held the lease".to_owned());
         }
-        Ok("a holder has stopped renewing".to_owned())
+        Ok("a client stopped renewing its lease".to_owned())
     }
 
     /// Moves the lead to another node. Returns the evidence.
     pub async fn move_leader(&self) -> Result<String, String> {
         let to = self.client.transfer_leader(None).await.map_err(|error| error.to_string())?;
-        Ok(format!("node {to} leads"))
+        Ok(format!("coordinator {to} is the leader"))
     }
 
     /// The node that leads; 0: none is known.
@@ -171,7 +171,7 @@ impl Nodes {
 
     /// Deletes the test's elections. One that a lost holder still has is free after its lease.
     pub async fn clean(&self) -> Outcome {
-        let what = format!("delete the elections below {}", self.prefix);
+        let what = format!("delete the elections under {}", self.prefix);
         let listed = self.client.list_elections(&self.prefix, Freshness::Linearizable).await;
         let until = tokio::time::Instant::now() + 3 * self.ttl;
         for election in listed.map_err(|error| from_call(&what, &error))?.elections {

@@ -14,19 +14,21 @@ pub fn page(files: &Files, verdict: &Verdict, epochs: &EpochNames, origin: Origi
     let run = &verdict.run;
     let (status, tone, result) = match verdict.outcome {
         Outcome::Pass => {
-            ("passed", Tone::Good, "The cluster kept every promise that the test checks.")
+            ("passed", Tone::Good, "The cluster kept every guarantee that the test checks.")
         }
-        Outcome::Violation => ("violation", Tone::Bad, "The cluster broke a promise."),
-        Outcome::Void | Outcome::Broken => {
-            ("inconclusive", Tone::Warn, "The test found no violation, but did too little to pass.")
-        }
+        Outcome::Violation => ("violation", Tone::Bad, "The cluster violated a guarantee."),
+        Outcome::Void | Outcome::Broken => (
+            "inconclusive",
+            Tone::Warn,
+            "The test found no violation, but did not exercise the cluster enough to pass.",
+        ),
     };
     let (hits, acknowledged): (u64, u64) =
         (verdict.hits.values().sum(), verdict.acknowledged.values().sum());
     let course = format!(
-        "Its clients ran for {}, through {}.",
+        "The test clients ran for {}, with {}.",
         length(run.ended_ns / NS_PER_MS),
-        count(hits, "deliberate fault")
+        count(hits, "injected fault")
     );
     let scope = match run.subject.mode.as_str() {
         "" => "It tested the coordinators, and no database.".to_owned(),
@@ -86,7 +88,7 @@ fn problems(files: &Files, verdict: &Verdict) -> Vec<Section> {
     }
     if !verdict.gaps.is_empty() {
         let gaps = verdict.gaps.iter().cloned().map(Block::Notice);
-        all.push(Section::new("What the test lacks", gaps.chain([Block::text(FLOOR)])));
+        all.push(Section::new("Why the test is incomplete", gaps.chain([Block::text(FLOOR)])));
     }
     all
 }
@@ -96,13 +98,13 @@ const fn promise(workload: Workload) -> &'static str {
         Workload::Append => {
             "One primary at a time, and no acknowledged write lost beyond the bound"
         }
-        Workload::Bank => "Each read sees whole transactions",
+        Workload::Bank => "Every read sees whole transactions",
         Workload::Lease => "A lease has one holder at a time",
-        Workload::Resource => "A deposed holder cannot write",
+        Workload::Resource => "A client that has lost its lease cannot write",
         Workload::Election => "Elections are linearizable",
         Workload::Watch => "A watcher sees each change once, and in order",
         Workload::Routes => "A route never goes back to an older epoch",
-        Workload::Audit => "The audit chain verifies, and has each change once",
+        Workload::Audit => "The audit log's hashes verify, and it records every change once",
     }
 }
 
@@ -122,7 +124,7 @@ fn checks(verdict: &Verdict) -> Section {
         "Planted errors test the checker, and not the cluster. Each checker also gets a copy of the \
          recorded history with deliberate errors, and must find them.",
     );
-    let head = ["Checker", "Promise", "Result", "Planted errors", "Counts"];
+    let head = ["Checker", "Guarantee", "Result", "Planted errors", "Counts"];
     Section::new("Checks", [Block::table(head, rows), planted])
 }
 

@@ -59,7 +59,7 @@ impl Scratch {
     /// Refuses a service without the tag, and makes the tables.
     pub async fn prepare(cluster: &Cluster, service: &str, args: &Args) -> Outcome<Self> {
         let name = ServiceName::parse(service)
-            .or_usage(|| format!("{service:?} is no name of a service"))?;
+            .or_usage(|| format!("{service:?} is not a valid service name"))?;
         let client = cluster.client()?;
         let shown = client.get_service(&name, Freshness::Linearizable).await;
         let spec = shown.map_err(|error| from_call(&format!("read {name}"), &error))?.service;
@@ -67,7 +67,7 @@ impl Scratch {
         let spec = spec.or_internal(|| format!("cannot read the declaration of {name}"))?;
         if !spec.policy.tags.iter().any(|tag| tag == TAG) {
             return Err(CliError::refused(format!(
-                "{name} is no scratch service, so nothing was done"
+                "{name} is not tagged as a test service, so nothing was done"
             ))
             .because("the test switches its primary over, which ends the sessions of all clients")
             .hint(format!(
@@ -77,7 +77,7 @@ impl Scratch {
         let login = Login::new(&args.dsn, args.dsn_ca.as_deref(), |name| std::env::var(name).ok());
         let login = login.or_usage(|| "cannot use this login".to_owned())?;
         if login.names_hosts() {
-            return Err(CliError::usage("--dsn names a host")
+            return Err(CliError::usage("--dsn must not specify a host")
                 .hint("leave it out: the test connects to each instance"));
         }
         let scope = Scope {
@@ -88,14 +88,14 @@ impl Scratch {
         };
         let scratch = Self { client, login, spec, lists: Lists::of(&scope), scope };
         let tables = format!("{DROP}; {}; {}", append::table(TABLES), bank::table(TABLES));
-        scratch.on_primary("make the tables", &tables).await?;
+        scratch.on_primary("create the test tables", &tables).await?;
         Ok(scratch)
     }
 
     async fn role(&self) -> Outcome<v1::Role> {
         let roles = self.client.list_roles(Some(&self.spec.name), Freshness::Linearizable).await;
         Ok(roles
-            .map_err(|error| from_call("ask for the primary", &error))?
+            .map_err(|error| from_call("find the primary", &error))?
             .roles
             .pop()
             .unwrap_or_default())
@@ -177,8 +177,8 @@ impl Scratch {
             Ok(done) if done.epoch.is_some() && done.epoch != before => {
                 Ok(format!("{} is primary", done.to))
             }
-            Ok(done) => Err(format!("the switchover has ended as {}", done.phase)),
-            Err(_) => Err("the switchover has not ended".to_owned()),
+            Ok(done) => Err(format!("the switchover ended in phase {}", done.phase)),
+            Err(_) => Err("the switchover did not finish in time".to_owned()),
         }
     }
 
@@ -214,7 +214,11 @@ impl Scratch {
         let (link, journal) =
             (self.link(self.primary().await?), clients.journal(Workload::Append)?);
         let has_read = append::read_all(link, &self.lists, &journal).await;
-        if has_read { Ok(()) } else { Err(CliError::refused("the last reads have failed")) }
+        if has_read {
+            Ok(())
+        } else {
+            Err(CliError::refused("cannot read the test data back at the end of the test"))
+        }
     }
 
     /// Drops the tables.

@@ -74,7 +74,7 @@ pub async fn run(
     let dir =
         args.dir.clone().unwrap_or_else(|| format!("selftest-{}", began_unix_ms / 1_000).into());
     std::fs::create_dir(&dir)
-        .or_usage(|| format!("cannot make the directory {}", dir.display()))?;
+        .or_usage(|| format!("cannot create the directory {}", dir.display()))?;
     let test = Test::prepare(context, cluster, args, clock)
         .await
         .inspect_err(|_| drop(std::fs::remove_dir(&dir)))?;
@@ -99,7 +99,7 @@ pub async fn run(
         () = test.observe(&mut shown) => {}
         () = stop.told() => run.gaps.push("the test was interrupted".to_owned()),
     }
-    context.out.note("reading everything back, and removing what the test has made");
+    context.out.note("reading the test data back, and removing what the test created");
     run.gaps.extend(std::mem::take(&mut clients.crew).end().await);
     run.ended_ns = clock.now_ns();
     test.look(&mut shown).await;
@@ -161,9 +161,13 @@ impl<'a> Test<'a> {
     }
 
     async fn cause_faults(&self, run: &mut Run, hits: &mut Vec<Hit>) {
-        let mut faults = vec![("client", "a holder vanishes")];
+        let mut faults = vec![("client", "a client stops renewing its lease")];
         faults.extend(self.scratch.as_ref().map(|_| ("people", "switchover")));
-        faults.extend(self.args.move_leader.then_some(("membership", "the leader moves")));
+        faults.extend(
+            self.args
+                .move_leader
+                .then_some(("membership", "the leadership moves to another coordinator")),
+        );
         run.load_ns = self.clock.now_ns();
         tokio::time::sleep(CALM).await;
         run.faults_ns = self.clock.now_ns();

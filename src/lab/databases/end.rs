@@ -48,7 +48,7 @@ async fn end_agent(instance: &LabInstance) -> Result<bool, DatabaseError> {
     let Some(agent) = instance.process.as_ref().filter(|agent| agent.is_alive()) else {
         return Ok(false);
     };
-    let what = format!("end the agent of {}", instance.id);
+    let what = format!("stop the agent of {}", instance.id);
     agent.end(GRACE).await.map_err(system(what))?;
     Ok(true)
 }

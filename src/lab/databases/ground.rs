@@ -57,7 +57,7 @@ pub enum GroundError {
     #[error("PostgreSQL {0} was found neither on PATH nor in {DEBIAN}")]
     NoVersion(u32),
     /// The lab would begin on the version that it is to be upgraded to, or on a later one.
-    #[error("no PostgreSQL before version {0} was found to begin with")]
+    #[error("no PostgreSQL older than version {0} was found to upgrade from")]
     NoEarlierVersion(u32),
     /// A program that backups need is missing.
     #[error("{0} was not found on PATH")]
@@ -69,7 +69,7 @@ pub enum GroundError {
     #[error("PostgreSQL does not run as root, and there is no user {OWNER:?}")]
     NoOwner,
     /// The user cannot reach the lab.
-    #[error("the user {user:?} may not enter {}", at.display())]
+    #[error("the user {user:?} has no permission to enter the directory {}", at.display())]
     Closed {
         /// The user.
         user: String,

@@ -260,7 +260,7 @@ pub async fn redundant(lab: &Lab) -> Result<DatabasesView, String> {
         .iter()
         .filter(|one| !one.healthy)
         .map(|one| {
-            let role = if one.role.is_empty() { "silent" } else { &one.role };
+            let role = if one.role.is_empty() { "not responding" } else { &one.role };
             format!("{} is {role}", one.id)
         })
         .collect();
@@ -281,7 +281,7 @@ pub async fn redundant(lab: &Lab) -> Result<DatabasesView, String> {
 /// The same for one service whose instances are all healthy.
 async fn all_stream(databases: &Databases, seen: &DatabasesView) -> Result<(), String> {
     let Some(primary) = seen.primary() else {
-        return Err("not exactly one of them is primary".to_owned());
+        return Err("no instance, or more than one, is primary".to_owned());
     };
     if !databases.engine.is_postgres() {
         // Such a standby is healthy only while it streams.
@@ -294,7 +294,7 @@ async fn all_stream(databases: &Databases, seen: &DatabasesView) -> Result<(), S
     let (mut streams, names) = access
         .replication(at, PATIENCE)
         .await
-        .map_err(|error| format!("{} cannot be asked: {error}", primary.id))?;
+        .map_err(|error| format!("cannot query {}: {error}", primary.id))?;
     // A standby of another region may be a relay.
     for (other, one) in databases.instances.iter().enumerate() {
         if streams < others.len() && one.region != databases.instances[at].region {

@@ -72,7 +72,7 @@ pub async fn make_first_data(
     let of_postgres = lab.databases.iter().filter(|all| all.engine.is_postgres());
     for service in of_postgres.flat_map(Databases::services) {
         let first = &service.instances[0];
-        say(format!("making the first data directory, of {}", first.id));
+        say(format!("creating the data directory of {}, the first primary", first.id));
         init(lab, &service, first).await?;
     }
     Ok(())
@@ -96,7 +96,7 @@ pub async fn lay_out(
     save(lab)?;
     open_way(lab, ground)?;
     if let Some(dir) = &databases.archive_dir {
-        super::archive::lay(dir).map_err(system(format!("make {}", dir.display())))?;
+        super::archive::lay(dir).map_err(system(format!("create {}", dir.display())))?;
         give(dir, ground.owner.as_ref())?;
     }
     if databases.engine == Engine::Valkey {
@@ -114,7 +114,7 @@ pub async fn lay_out(
         for instance in &service.instances {
             lay(lab, service, instance, ground.owner.as_ref())?;
         }
-        say(format!("declaring service {} in mode {}", service.service, service.policy().mode));
+        say(format!("declaring service {} in {} mode", service.service, service.policy().mode));
         declare(lab, spec).await?;
     }
     Ok(())
@@ -143,7 +143,7 @@ pub async fn begin(
     for at in 0..instances.len() {
         start_agent(lab, at)?;
     }
-    say(format!("{} agents started; the standbys are copied", instances.len()));
+    say(format!("started {} agents; cloning the standbys from the primary", instances.len()));
     wait_redundant(lab, REDUNDANT, say).await?;
     // The proxies start last, because they would only ask in vain while the copies are made.
     proxy::start(lab).await
@@ -163,8 +163,8 @@ fn plan(lab: &Lab, wanted: &Wanted, ground: &Ground) -> Result<Databases, Databa
     let places = wanted.instances.places();
     let regions = places.chunk_by(|one, next| one.0 == next.0);
     if wanted.sites && !regions.map(|it| it.len() >= 2).eq([true, true]) {
-        let why =
-            "two sites need two regions with two instances or more, such as --instances eu:3,us:3";
+        let why = "--sites needs two regions with at least two instances each, such as --instances \
+             eu:3,us:3";
         return Err(DatabaseError::Spec(why.to_owned()));
     }
     let count = places.len();
@@ -236,7 +236,7 @@ fn password() -> String {
 /// PostgreSQL's user must get through to its directories.
 fn open_way(lab: &Lab, ground: &Ground) -> Result<(), DatabaseError> {
     if ground.owner.is_some() {
-        let what = || format!("look at {}", lab.dir.display());
+        let what = || format!("inspect {}", lab.dir.display());
         let mode = fs::metadata(&lab.dir).map_err(system(what()))?.permissions().mode();
         // The lab's own directory may be made passable; what is above it is not ours.
         fs::set_permissions(&lab.dir, Permissions::from_mode(mode | 0o011))
@@ -253,7 +253,7 @@ fn lay(
     owner: Option<&Owner>,
 ) -> Result<(), DatabaseError> {
     for dir in [&instance.dir, &instance.state_dir()] {
-        let what = || format!("make {}", dir.display());
+        let what = || format!("create {}", dir.display());
         fs::create_dir(dir).map_err(system(what()))?;
         fs::set_permissions(dir, Permissions::from_mode(0o700)).map_err(system(what()))?;
         give(dir, owner)?;
@@ -279,7 +279,7 @@ fn lay(
 fn give(path: &Path, owner: Option<&Owner>) -> Result<(), DatabaseError> {
     let Some(owner) = owner else { return Ok(()) };
     chown(path, Some(owner.uid), Some(owner.gid)).map_err(system(format!(
-        "give {} to {}",
+        "change the owner of {} to {}",
         path.display(),
         owner.name
     )))
@@ -423,7 +423,7 @@ pub fn revive(lab: &mut Lab) -> Result<Revived, DatabaseError> {
             .filter(|process| process.life() == Life::Frozen)
             .collect();
         for process in &frozen {
-            let what = || format!("thaw a process of {}", instance.id);
+            let what = || format!("resume a suspended process of {}", instance.id);
             process.signal(Fault::Thaw).map_err(system(what()))?;
         }
         if !frozen.is_empty() {
@@ -432,7 +432,7 @@ pub fn revive(lab: &mut Lab) -> Result<Revived, DatabaseError> {
         // The kernel has ended what a host ran that was frozen for longer than its lease. The agent
         // would end by itself, as soon as it finds that.
         if let Some(left) = agent.take_if(|agent| is_alone && frozen.contains(agent)) {
-            let what = || format!("end the agent of {}", instance.id);
+            let what = || format!("stop the agent of {}", instance.id);
             left.signal(Fault::Kill).map_err(system(what()))?;
             let soon = Instant::now() + KILLED;
             while left.is_alive() && Instant::now() < soon {

@@ -246,7 +246,7 @@ pub enum DatabaseError {
     #[error(transparent)]
     Ground(#[from] ground::GroundError),
     /// A number of instances that cannot be.
-    #[error("{got} instances cannot be; use {least} to 9")]
+    #[error("a lab cannot have {got} instances; use {least} to 9")]
     Size {
         /// How many were asked for.
         got: u64,
@@ -269,7 +269,7 @@ pub enum DatabaseError {
     #[error(transparent)]
     Network(#[from] crate::network::NetworkError),
     /// Certificates could not be made.
-    #[error("cannot make the agents' certificates")]
+    #[error("cannot create the agents' certificates")]
     Pki(#[from] regent_rpc::pki::PkiError),
     /// Certificates cannot be used.
     #[error("cannot use the lab's certificates")]
@@ -281,7 +281,7 @@ pub enum DatabaseError {
     #[error("the lab's service cannot be declared: {0}")]
     Spec(String),
     /// The nodes did not take the declaration.
-    #[error("the nodes did not take the declaration of the service: {0}")]
+    #[error("the coordinators did not accept the declaration of the service: {0}")]
     Declare(String),
     /// The first data directory was not made.
     #[error("`regent agent init` of {instance} failed: {said}")]
@@ -292,7 +292,7 @@ pub enum DatabaseError {
         said: String,
     },
     /// An agent ended instead of serving.
-    #[error("the agent of {instance} ended: {last_words}")]
+    #[error("the agent of {instance} exited: {last_words}")]
     Died {
         /// Which.
         instance: String,
@@ -300,7 +300,7 @@ pub enum DatabaseError {
         last_words: String,
     },
     /// A proxy does not lead to the primary.
-    #[error("the write port of {what} does not lead to the primary ({error}): {last_words}")]
+    #[error("the write port of {what} does not route to the primary ({error}): {last_words}")]
     Proxy {
         /// Which one.
         what: &'static str,
@@ -310,7 +310,7 @@ pub enum DatabaseError {
         last_words: String,
     },
     /// They are not well in time.
-    #[error("the databases were not a primary with streaming standbys within {within:?}: {state}")]
+    #[error("the lab did not get a primary with streaming standbys within {within:?}: {state}")]
     NotReady {
         /// How long was waited.
         within: Duration,

@@ -301,7 +301,7 @@ pub async fn revive(lab: &mut Lab) -> Result<Vec<String>, DatabaseError> {
             Life::Running => {}
             Life::Frozen => {
                 let thawed = process.map(|one| one.signal(Fault::Thaw)).transpose();
-                thawed.map_err(system(format!("thaw {}", kind.as_str())))?;
+                thawed.map_err(system(format!("resume {}", kind.as_str())))?;
             }
             Life::Dead => {
                 start_one(lab, kind).await?;
@@ -321,7 +321,7 @@ pub async fn end(databases: &Databases) -> Result<usize, DatabaseError> {
     for kind in Kind::ALL {
         let process = kind.of(databases).and_then(|one| one.process.as_ref());
         let Some(process) = process.filter(|process| process.is_alive()) else { continue };
-        process.end(GRACE).await.map_err(system(format!("end {}", kind.as_str())))?;
+        process.end(GRACE).await.map_err(system(format!("stop {}", kind.as_str())))?;
         ended += 1;
     }
     Ok(ended)

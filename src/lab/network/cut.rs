@@ -39,7 +39,7 @@ pub(super) fn prepare(switch: &str) -> Result<(), NetworkError> {
                   type filter hook forward priority 0; policy accept;\n\
                   ip saddr . ip daddr @cut counter drop\n\
                   }\n}\n";
-    space::nft("prepare the switch", switch, script).map(|_| ())
+    space::nft("set up the packet filter of the lab's network", switch, script).map(|_| ())
 }
 
 impl Network {
@@ -60,7 +60,7 @@ impl Network {
             pairs.iter().map(|pair| format!("{} . {}", pair.from, pair.to)).collect();
         // One command is one transaction: no packet sees half of the cut.
         let script = format!("add element bridge regent cut {{ {} }}\n", elements.join(", "));
-        space::nft("cut links", &self.space("switch"), &script)?;
+        space::nft("create the network partition", &self.space("switch"), &script)?;
         Ok(pairs)
     }
 
@@ -71,7 +71,7 @@ impl Network {
     pub fn mend(&self) -> Result<(), NetworkError> {
         let script =
             "flush set bridge regent cut\nadd table bridge drops\ndelete table bridge drops\n";
-        space::nft("mend links", &self.space("switch"), script).map(|_| ())
+        space::nft("remove the network partitions", &self.space("switch"), script).map(|_| ())
     }
 
     /// Drops `percent` of the packets of these cuts, under a name of its own. Cuts with names can

@@ -51,7 +51,7 @@ impl Network {
         let switch = self.space("switch");
         for (at, region) in self.regions.iter().enumerate() {
             let Some(bridge) = self.bridge_of(at) else { continue };
-            let what = format!("make region {}", region.name);
+            let what = format!("create the network of region {}", region.name);
             let script = format!("link add {bridge} type bridge\nlink set {bridge} up\n");
             space::ip(&what, Some(&switch), &script)?;
             let round_trip = Duration::from_millis(2 * region.to_hub_ms);
@@ -59,7 +59,7 @@ impl Network {
         }
         let home = self.home(CLIENT_NAME);
         let script = format!("link set {CLIENT_NAME} master {home}\n");
-        space::ip("move the caller into its region", Some(&switch), &script)
+        space::ip("connect `client` to the network of its region", Some(&switch), &script)
     }
 
     fn bridge_of(&self, region: usize) -> Option<String> {
@@ -98,7 +98,7 @@ impl Network {
     }
 
     fn lay_one(&self, machine: &str, line: Line) -> Result<(), NetworkError> {
-        let what = format!("lay the line of {machine}");
+        let what = format!("set up the slow link of {machine}");
         let (switch, bridge) = (self.space("switch"), link("l", machine));
         let script = format!("link add {bridge} type bridge\nlink set {bridge} up\n");
         space::ip(&what, Some(&switch), &script)?;
@@ -148,7 +148,7 @@ impl Network {
         if !dir.exists() {
             return Ok(());
         }
-        let what = format!("remove the line of {machine}");
+        let what = format!("remove the slow link of {machine}");
         for name in ["wire.pid", "near.pid", "far.pid"] {
             let text = std::fs::read_to_string(dir.join(name)).unwrap_or_default();
             if let Ok(pid) = text.trim().parse::<i32>()
@@ -176,7 +176,10 @@ impl Network {
 
     /// The processes in the switch's namespace: the programs of lines, and no other.
     fn pids(&self) -> Vec<i32> {
-        let said = space::said("list the lines", &["netns", "pids", &self.space("switch")]);
+        let said = space::said(
+            "list the processes of the slow links",
+            &["netns", "pids", &self.space("switch")],
+        );
         said.unwrap_or_default().split_whitespace().filter_map(|pid| pid.parse().ok()).collect()
     }
 

@@ -96,7 +96,7 @@ pub struct Machine {
 #[derive(Debug, thiserror::Error)]
 pub enum NetworkError {
     /// Not root, or a container without the right.
-    #[error("a network of its own needs {missing}")]
+    #[error("a lab with its own network needs the capability {missing}")]
     NotAllowed {
         /// The capability.
         missing: &'static str,
@@ -130,7 +130,7 @@ pub enum NetworkError {
         source: io::Error,
     },
     /// No machine and no zone has this name.
-    #[error("{name:?} is no machine of this lab; there are {}", known.join(", "))]
+    #[error("{name:?} is not a machine of this lab; choose one of {}", known.join(", "))]
     Unknown {
         /// What was said.
         name: String,
@@ -138,7 +138,7 @@ pub enum NetworkError {
         known: Vec<String>,
     },
     /// The lab is not of that kind.
-    #[error("this lab shares the network of its machine")]
+    #[error("this lab was created without --network, so it uses the host's network")]
     None,
 }
 
@@ -187,7 +187,7 @@ impl Network {
     pub fn claim(&mut self) -> Result<(), NetworkError> {
         let (id, switch) = (self.id.clone(), self.space("switch"));
         space::ip(
-            "make the switch",
+            "create the lab's virtual switch",
             None,
             &format!(
                 "netns add {switch}\n\
@@ -196,7 +196,7 @@ impl Network {
             ),
         )?;
         space::ip(
-            "make the switch",
+            "create the lab's virtual switch",
             Some(&switch),
             &format!(
                 "link add bridge type bridge\n\
@@ -217,18 +217,22 @@ impl Network {
             self.subnet = rand::rng().random_range(1..=254);
         }
         let own = self.address_of_client();
-        space::ip("take an address", None, &format!("addr add {own}/32 dev {id}\n"))
+        space::ip(
+            "assign an IP address in the lab's network",
+            None,
+            &format!("addr add {own}/32 dev {id}\n"),
+        )
     }
 
     fn route(&self) -> Result<(), NetworkError> {
         let (id, net) = (&self.id, self.net());
         // Any address or route within this network means that it is taken.
-        let taken = space::said("look at the routes", &["-4", "route", "show", "root", &net])?;
+        let taken = space::said("read the routing table", &["-4", "route", "show", "root", &net])?;
         if !taken.trim().is_empty() {
             return Err(NetworkError::NoSubnet);
         }
         let route = format!("route add {net} dev {id}\n");
-        space::ip("take a network", None, &route)
+        space::ip("add a route to the lab's network", None, &route)
     }
 
     /// All of its addresses.
@@ -241,7 +245,7 @@ impl Network {
     /// # Errors
     /// After an error, [`Network::remove`] finds what was made by the id.
     pub fn join(&self, machine: &Machine) -> Result<(), NetworkError> {
-        let what = format!("make the network of {}", machine.name);
+        let what = format!("create the network namespace of {}", machine.name);
         let (space, switch) = (self.space(&machine.name), self.space("switch"));
         let (name, address) = (&machine.name, machine.address);
         space::ip(

@@ -50,13 +50,13 @@ pub enum AccessError {
         source: tokio_postgres::Error,
     },
     /// It is there, but takes no writes.
-    #[error("it takes no writes")]
+    #[error("the server does not accept writes")]
     ReadOnly,
     /// No host takes writes.
-    #[error("no host takes writes; the last one: {0}")]
+    #[error("no host accepts writes; last error: {0}")]
     Nobody(String),
     /// A proxy led to a server that is none of the hosts.
-    #[error("it is a server that nobody knows")]
+    #[error("the proxy connected to a server that is not an instance of this lab")]
     Stranger,
     /// No such host.
     #[error("there is no such host")]
@@ -180,7 +180,7 @@ impl Session {
         if let Some(known) = self.takes_writes {
             return Ok(known);
         }
-        let what = "asking whether it takes writes";
+        let what = "checking whether the server accepts writes";
         let sql = "SELECT NOT pg_is_in_recovery() AND \
                    current_setting('transaction_read_only') = 'off'";
         let row = tokio::time::timeout(within, self.client.query_one(sql, &[]))
@@ -192,7 +192,7 @@ impl Session {
 
     /// Address and port of the server that the session has reached, even through a proxy.
     async fn server(&self, within: Duration) -> Result<(String, u16), AccessError> {
-        let what = "asking which server it is";
+        let what = "identifying the server";
         let sql = "SELECT host(inet_server_addr()), inet_server_port()";
         let row = tokio::time::timeout(within, self.client.query_one(sql, &[]))
             .await
@@ -364,7 +364,7 @@ impl Access {
         within: Duration,
     ) -> Result<(usize, String), AccessError> {
         let session = self.host(at, within).await?;
-        let what = "asking who replicates";
+        let what = "reading pg_stat_replication";
         let sql = "SELECT (SELECT count(*) FROM pg_stat_replication), \
                    current_setting('synchronous_standby_names')";
         let row = tokio::time::timeout(within, session.client.query_one(sql, &[]))

@@ -97,16 +97,16 @@ impl Ready {
         let done = Instant::now();
         let (fate, why, usable) = match answer {
             Ok(Ok(_)) if self.session.warnings() == warned => (Fate::Acked, None, true),
-            Ok(Ok(_)) => {
-                (Fate::Unknown, Some("a commit came back with a warning".to_owned()), true)
-            }
+            Ok(Ok(_)) => (Fate::Unknown, Some("a commit returned with a warning".to_owned()), true),
             Ok(Err(error)) => {
                 let fate = fate_of(&error);
                 let source = error;
-                let error = AccessError::Postgres { what: "a row", source };
+                let error = AccessError::Postgres { what: "inserting a row", source };
                 (fate, Some(error.to_string()), false)
             }
-            Err(_) => (Fate::Unknown, Some(format!("a row took longer than {within:?}")), false),
+            Err(_) => {
+                (Fate::Unknown, Some(format!("inserting a row took longer than {within:?}")), false)
+            }
         };
         (Attempt { id, host: self.host, begun, done, fate }, why, usable)
     }

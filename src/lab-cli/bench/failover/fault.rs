@@ -16,36 +16,36 @@ use crate::lab::{Operator, connect, from_lab};
 /// What is done to the primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Fault {
-    /// SIGKILL to PostgreSQL's first process alone
+    /// SIGKILL to the postmaster only
     Postmaster,
     /// SIGKILL to PostgreSQL, fencer and agent at once
     #[default]
     Host,
-    /// An operator asks for another primary
+    /// A planned switchover
     Switchover,
     /// SIGSTOP to PostgreSQL, fencer and agent; SIGCONT later
     Freeze,
-    /// SIGSTOP to PostgreSQL's first process alone: open sessions go on, no new session begins
+    /// SIGSTOP to the postmaster only: open sessions continue, but new ones cannot start
     FreezePostmaster,
-    /// The primary's host and the leader of the nodes at once
+    /// Kill the primary's host and the leading coordinator at once
     LeaderAndHost,
-    /// SIGKILL to all nodes; they are started again later
+    /// SIGKILL to all coordinators; they are restarted later
     Coordinators,
     /// Drop all packets of the primary's machine, then kill everything on it, so that no connection
-    /// is closed (a lab of --network)
+    /// is closed (needs `lab up --network`)
     Drop,
-    /// Cut the primary's machine off from all others; clients on it still reach it (--network)
+    /// Cut the primary's machine off from all others; local clients still connect (needs --network)
     Cut,
-    /// The same, but the machine still reaches one standby (--network)
+    /// Like `cut`, but the machine still reaches one standby (needs --network)
     CutOne,
 }
 
 /// The role of the node that fails with the primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum NodeRole {
-    /// It follows, as after the leader has left the primary's zone
+    /// The coordinator that fails is not the leader
     Follower,
-    /// It leads
+    /// The coordinator that fails is the leader
     Leader,
 }
 
@@ -60,8 +60,11 @@ impl NodeRole {
         let (beside, other) =
             (lab.nodes.iter().find(is_beside), lab.nodes.iter().rfind(|it| !is_beside(it)));
         let Some((beside, other)) = beside.zip(other).filter(|_| lab.nodes.len() >= 3) else {
-            return Err(CliError::usage("cannot take a node away with the primary")
-                .hint("make a lab of 3 or 5 nodes, with no more instances than nodes"));
+            return Err(CliError::usage("cannot fail a coordinator together with the primary")
+                .hint(
+                    "create a lab with 3 or 5 coordinators, and no more instances than \
+                     coordinators",
+                ));
         };
         let leader = if self == Self::Leader { beside } else { other };
         let moved = client.transfer_leader(Some(NodeId(leader.id))).await;
@@ -81,7 +84,7 @@ impl Fault {
         }
         let signal = if self == Self::Freeze { Signal::Freeze } else { Signal::Kill };
         regent_lab::signal(beside, signal)
-            .map_err(|error| from_lab("cannot stop a node", error))?;
+            .map_err(|error| from_lab("cannot stop a coordinator", error))?;
         host(lab, primary, signal)
     }
 
@@ -144,13 +147,13 @@ impl Fault {
             return Err(error);
         }
         if instances < 2 && self.moves() {
-            return Err(CliError::usage("cannot take the only instance away")
-                .hint("make a lab of 2 instances or more"));
+            return Err(CliError::usage("cannot measure a failover with only one instance")
+                .hint("create a lab with at least 2 instances"));
         }
         if lab.nodes.len() < 3 && self == Self::LeaderAndHost {
-            return Err(CliError::usage("cannot take a node away from this lab")
-                .because("what is left would be no majority")
-                .hint("make a lab of 3 or 5 nodes"));
+            return Err(CliError::usage("cannot fail a coordinator in this lab")
+                .because("the remaining coordinators would not be a majority")
+                .hint("create a lab with 3 or 5 coordinators"));
         }
         Ok(())
     }
@@ -187,7 +190,7 @@ impl Fault {
 }
 
 fn failed(error: DatabaseError) -> CliError {
-    from_lab("cannot do that to the primary", error.into())
+    from_lab("cannot inject the fault on the primary", error.into())
 }
 
 /// Cuts the primary's machine off from all others except `kept`.
@@ -211,7 +214,7 @@ fn cut_all(lab: &Lab, machines: &[String], kept: &[&String]) -> Outcome {
 
 fn host(lab: &Lab, primary: &LabInstance, signal: Signal) -> Outcome {
     match signal_host(lab, primary, signal).map_err(failed)? {
-        0 => Err(CliError::internal(format!("no process of {} was there", primary.id))),
+        0 => Err(CliError::internal(format!("found no process of {} to signal", primary.id))),
         _ => Ok(()),
     }
 }
@@ -220,7 +223,7 @@ async fn postmaster(lab: &Lab, primary: &LabInstance, signal: Signal) -> Outcome
     let seen = regent_lab::databases::view(lab).await;
     let seen = seen.iter().flat_map(|view| &view.instances).find(|one| one.id == primary.id);
     let gone = || {
-        CliError::internal(format!("the postmaster of {} is not known", primary.id))
+        CliError::internal(format!("the PID of the postmaster of {} is not known", primary.id))
             .hint("its agent writes it into agent/status.json; look at the agent's log")
     };
     let pid = seen.and_then(|one| one.postmaster_pid).ok_or_else(gone)?;
@@ -231,9 +234,11 @@ async fn postmaster(lab: &Lab, primary: &LabInstance, signal: Signal) -> Outcome
 
 fn node(lab: &Lab, id: u64) -> Outcome {
     let Some(node) = lab.node(id) else {
-        return Err(CliError::internal("no node leads").hint("try `regent lab heal`"));
+        return Err(
+            CliError::internal("no coordinator is the leader").hint("try `regent lab heal`")
+        );
     };
     regent_lab::signal(node, Signal::Kill)
-        .map_err(|error| from_lab("cannot kill a node", error))
+        .map_err(|error| from_lab("cannot kill a coordinator", error))
         .map(|_| ())
 }

@@ -40,31 +40,32 @@ Example:
   regent lab up --dir /tmp/net --network
   regent bench failover --dir /tmp/net --fault cut --runs 10 -o json
 
-The last line of -o json has p50_ms and max_ms of the gaps, lost_rows, and each run by itself.
+The last line of -o json has the time without writes (p50_ms, max_ms), lost_rows, and every run.
 ")]
 pub struct Args {
-    /// The lab; its processes are killed and started again
+    /// Directory of the lab; its processes are killed and restarted
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
-    /// What is done to the primary
+    /// Fault to inject on the primary
     #[arg(long, value_enum, default_value_t)]
     pub fault: Fault,
-    /// The node in the primary's zone fails with it, as on a host that runs both (host, freeze, drop)
+    /// Also fail the coordinator in the primary's zone, as if they shared a host (with --fault
+    /// host, freeze or drop)
     #[arg(long, value_enum, value_name = "ROLE")]
     pub with_node: Option<NodeRole>,
     /// For `--fault switchover`: the regions that the runs move the primary to, in turn
     #[arg(long, value_name = "us,eu", value_delimiter = ',')]
     pub to_region: Vec<String>,
-    /// How often
+    /// Number of runs
     #[arg(long, default_value_t = 5)]
     pub runs: usize,
-    /// Which way the client comes in
+    /// How the client connects to the primary
     #[arg(long, value_enum, default_value_t)]
     pub through: Through,
-    /// How long a fault that can be taken back lasts (freeze, coordinators, cuts)
+    /// Duration of a temporary fault (freeze, coordinators, cuts)
     #[arg(long, default_value = "5s", value_parser = crate::duration::parse)]
     pub hold: Duration,
-    /// Wait this long before each fault, and up to half more at random, so that the agents rest
+    /// Wait this long, plus up to 50% at random, before each fault, so that the agents become idle
     #[arg(long, value_name = "TIME", value_parser = crate::duration::parse)]
     pub undisturbed: Option<Duration>,
 }
@@ -72,12 +73,12 @@ pub struct Args {
 /// How the client finds the primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Through {
-    /// It knows every instance, and tries one after the other
+    /// Directly, trying each instance in turn
     #[default]
     Hosts,
-    /// It knows the lab's HAProxy alone
+    /// Through the lab's HAProxy
     Haproxy,
-    /// It knows the lab's Envoy alone
+    /// Through the lab's Envoy
     Envoy,
 }
 
@@ -99,14 +100,14 @@ impl Through {
         match self {
             Self::Hosts => Ok(databases.access()),
             Self::Haproxy => databases.through_haproxy().ok_or_else(|| {
-                CliError::usage("cannot go through HAProxy")
+                CliError::usage("cannot connect through HAProxy")
                     .because("the lab has none")
-                    .hint("make one with it: `regent lab up --dir D --haproxy require`")
+                    .hint("create a lab that has it: `regent lab up --dir D --haproxy require`")
             }),
             Self::Envoy => databases.through_envoy().ok_or_else(|| {
-                CliError::usage("cannot go through Envoy")
+                CliError::usage("cannot connect through Envoy")
                     .because("the lab has none")
-                    .hint("make one with it: `regent lab up --dir D --envoy PROGRAM`")
+                    .hint("create a lab that has it: `regent lab up --dir D --envoy PROGRAM`")
             }),
         }
     }
@@ -116,20 +117,23 @@ impl Through {
 pub async fn run(context: &Context, args: Args) -> Outcome {
     if !args.to_region.is_empty() && args.fault != Fault::Switchover {
         return Err(CliError::usage("cannot measure a failover")
-            .because("only a switchover takes --to-region")
+            .because("--to-region applies only to a switchover")
             .hint("add `--fault switchover`"));
     }
     if args.with_node.is_some() && !matches!(args.fault, Fault::Host | Fault::Freeze | Fault::Drop)
     {
         return Err(CliError::usage("cannot measure a failover")
-            .because("only the loss of a whole host takes --with-node")
+            .because("--with-node applies only to a fault of a whole host")
             .hint("use `--fault host`, `freeze` or `drop`"));
     }
     let mut opened = lab::open(&args.dir)?;
     let Some(databases) = opened.databases.clone().filter(|it| it.engine.is_postgres()) else {
         return Err(CliError::usage("cannot measure a failover")
-            .because(format!("the lab in {} has no databases of PostgreSQL", args.dir.display()))
-            .hint("make one without --nodes-only, or measure its nodes: `regent bench leader`"));
+            .because(format!("the lab in {} has no PostgreSQL instances", args.dir.display()))
+            .hint(
+                "create a lab without --nodes-only, or measure its coordinators: `regent bench \
+                 leader`",
+            ));
     };
     args.through.access(&databases)?;
     args.fault.check(&opened, databases.instances.len())?;
@@ -173,7 +177,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     .print(context);
     match runs.iter().find_map(|run| run.broken.first()) {
         None => Ok(()),
-        Some(broken) => Err(CliError::internal("the database did not keep what it promised")
+        Some(broken) => Err(CliError::internal("the service violated one of its guarantees")
             .because(broken.clone())),
     }
 }

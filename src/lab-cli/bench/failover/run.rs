@@ -89,10 +89,11 @@ pub async fn once(
     args: &Args,
     to_region: Option<&str>,
 ) -> Outcome<Run> {
-    let not_well = |error| from_lab("the lab is not well", error);
+    let not_well = |error| from_lab("the lab is not healthy", error);
     let view =
         wait_redundant(lab, REDUNDANT, &|_| {}).await.map_err(|error| not_well(error.into()))?;
-    let databases = lab.databases.clone().ok_or_else(|| CliError::internal("no databases"))?;
+    let databases =
+        lab.databases.clone().ok_or_else(|| CliError::internal("the lab has no databases"))?;
     let primary = view
         .primary()
         .and_then(|seen| databases.instance(&seen.id))
@@ -103,7 +104,10 @@ pub async fn once(
 
     let access = args.through.access(&databases)?;
     let table = Table::fresh("bench");
-    table.create(&access, LONGEST).await.or_internal(|| "cannot make a table".to_owned())?;
+    table
+        .create(&access, LONGEST)
+        .await
+        .or_internal(|| "cannot create the test table".to_owned())?;
     let writer = Writer::start(access.clone(), table.clone(), Pace::STEADY);
     let side = match args.fault.is_cut() {
         true => Some(Side::open(lab, &databases, primary).await?),
@@ -111,7 +115,10 @@ pub async fn once(
     };
     let probed = Table::fresh("probed");
     if args.fault.wants_prober() {
-        probed.create(&access, LONGEST).await.or_internal(|| "cannot make a table".to_owned())?;
+        probed
+            .create(&access, LONGEST)
+            .await
+            .or_internal(|| "cannot create the test table".to_owned())?;
     }
     let beside = match args.with_node {
         Some(role) => Some(role.seat(lab, admin, primary).await?),
@@ -175,9 +182,9 @@ pub async fn once(
         promises.check(&side.verdict, side.lost_span);
         if !side.after_grant.is_empty() {
             let count = side.after_grant.len();
-            promises
-                .broken
-                .push(format!("the old primary acknowledged {count} rows after the grant"));
+            promises.broken.push(format!(
+                "the old primary acknowledged {count} rows after the new primary was chosen"
+            ));
         }
     }
     Ok(Run {
@@ -215,12 +222,17 @@ impl Promises {
     fn check(&mut self, verdict: &Verdict, span: Duration) {
         let wrong = verdict.twice.len() + verdict.refused_but_there.len();
         if wrong > 0 {
-            self.broken.push(format!("{wrong} rows are there twice, or though they were refused"));
+            self.broken.push(format!(
+                "{wrong} rows are duplicated, or were stored although they were rejected"
+            ));
         }
         let lost = verdict.lost.len();
         if lost > 0 && (self.mode == Mode::Quorum || span > self.bound) {
             let bound = self.bound;
-            let text = format!("{lost} acknowledged rows of {span:?} are lost, bound {bound:?}");
+            let text = format!(
+                "{lost} acknowledged rows, written over {span:?}, are lost; the loss bound is \
+                 {bound:?}"
+            );
             self.broken.push(text);
         }
     }

@@ -27,7 +27,10 @@ impl Side {
     pub async fn open(lab: &Lab, databases: &Databases, primary: &LabInstance) -> Outcome<Self> {
         let access = databases.access();
         let table = Table::fresh("side");
-        table.create(&access, LONGEST).await.or_internal(|| "cannot make a table".to_owned())?;
+        table
+            .create(&access, LONGEST)
+            .await
+            .or_internal(|| "cannot create the test table".to_owned())?;
         let own = Access { from: lab.space(&primary.id), ..access.clone() };
         let host = databases.instances.iter().position(|one| one.id == primary.id).unwrap_or(0);
         let locals = Locals::start(own, host, table.clone())

@@ -223,7 +223,7 @@ impl Crew {
     pub async fn lose_a_node(&self, node: &LabNode) -> Outcome<NodeLoss> {
         let before: Vec<_> = self.services.values().map(|it| it.shared.routed()).collect();
         let (begun, killed) = (Instant::now(), regent_lab::signal(node, Fault::Kill));
-        killed.map_err(|error| from_lab("cannot kill a node", error))?;
+        killed.map_err(|error| from_lab("cannot kill a coordinator", error))?;
         tokio::time::sleep(AWAKE).await;
         let rests_after = self.rest().await.map(|_| begun.elapsed());
         let is_disturbed =
@@ -281,7 +281,8 @@ impl Crew {
         self.killed_count += 1;
         let Some(played) = self.services.get_mut(&at) else { return Ok(Duration::ZERO) };
         let Some(lost) = played.primary() else {
-            let what = format!("service {} has lost its primary by itself", played.name);
+            let what =
+                format!("service {} lost its primary although no fault was injected", played.name);
             return Err(CliError::unreachable("cannot measure this fleet").because(what));
         };
         let (one, client, handle) = &mut played.instances[lost];

@@ -37,25 +37,25 @@ Example:
   regent lab up --dir /tmp/lab --nodes-only
   regent bench fleet --dir /tmp/lab --services 100,300,1000 --seconds 20 --failovers 20 -o json
 
-Each service has three agents, each in its own zone. After the last row, the leader is killed and
-started again, and the zone with a third of the primaries falls silent. The services are removed at
-the end.
+Each service has three agents, each in its own zone. After the last measurement, the leader is
+killed and restarted, and then a zone with a third of the primaries stops responding. The services
+are removed at the end.
 ")]
 pub struct Args {
-    /// A lab without databases
+    /// Directory of a lab that was created with --nodes-only
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
-    /// How many services; several numbers give a row each
+    /// Number of services; give several numbers to measure each fleet size
     #[arg(long, value_name = "N,...", value_delimiter = ',', default_value = "33,333",
           value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub services: Vec<u32>,
-    /// How long to measure a fleet at rest
+    /// How long to measure the idle fleet
     #[arg(long, default_value_t = 10)]
     pub seconds: u64,
-    /// How many primaries are lost then, one after the other
+    /// Number of primaries to fail afterwards, one at a time
     #[arg(long, default_value_t = 10)]
     pub failovers: usize,
-    /// Do not kill the leader before the zone falls silent
+    /// Do not kill the leader before the zone failure
     #[arg(long)]
     pub spare_leader: bool,
 }
@@ -130,7 +130,9 @@ impl Fleet<'_> {
         let begun = Instant::now();
         self.crew.grow_to(services, self.lab, &self.client, &self.bar).await?;
         let up_in = begun.elapsed();
-        self.say(&format!("{services} services are up after {up_in:.1?}; measuring them at rest"));
+        self.say(&format!(
+            "{services} services are up after {up_in:.1?}; measuring their idle load"
+        ));
         tokio::time::sleep(CALM).await;
         let first = self.crew.revision(&self.client).await;
         let own = || {
@@ -179,7 +181,7 @@ impl ZoneLoss {
         let times = self.gap(0.5).zip(self.gap(1.0));
         let times = times.map(|(half, all)| format!(", half in {half:.0} ms, all in {all:.0} ms"));
         format!(
-            "\nsilent zone: {} of {} primaries replaced{}; {} other services lost their primary\n",
+            "\nzone failure: {} of {} primaries replaced{}; {} other services lost their primary\n",
             self.gaps.len(),
             self.primaries,
             times.unwrap_or_default(),
@@ -196,8 +198,8 @@ impl NodeLoss {
 
     fn to_text(&self) -> String {
         let rest = self.rests_after.map_or_else(
-            || "some agents do not rest again".to_owned(),
-            |time| format!("all agents rest again after {time:.1?}"),
+            || "some agents did not return to idle polling".to_owned(),
+            |time| format!("all agents returned to idle polling after {time:.1?}"),
         );
         format!("\nkilled leader: {rest}; {} services lost their primary\n", self.disturbed)
     }
@@ -211,10 +213,10 @@ fn table(rows: &[Row]) -> String {
     let mut table = Table::new([
         "services",
         "agents",
-        "resting",
+        "idle",
         "cpu ms/s",
         "entries/s",
-        "MiB a node",
+        "max MiB",
         "failover p50",
         "max",
     ]);
@@ -267,15 +269,15 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         if let Some(leader) =
             leader(lab).await?.filter(|_| lab.nodes.len() >= 3 && !args.spare_leader)
         {
-            fleet.say("the leader is killed");
+            fleet.say("killing the leader");
             fleet.crew.rest().await;
             node = Some(fleet.crew.lose_a_node(leader).await?);
             regent_lab::heal(&args.dir)
                 .await
-                .map_err(|error| from_lab("cannot start the node again", error))?;
+                .map_err(|error| from_lab("cannot restart the coordinator", error))?;
             fleet.crew.rest().await;
         }
-        fleet.say("a zone falls silent");
+        fleet.say("making one zone stop responding");
         Outcome::Ok(fleet.crew.silence_a_zone().await)
     };
     // A fleet that is too large for the machine must not cost the rows of the smaller ones.
@@ -293,11 +295,11 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
             table(&rows) + losses.into_iter().flatten().collect::<String>().as_str()
         },
     );
-    let hint = "the machine, or the nodes' limits.max_connections, may be too small: \
-                try fewer services in a new lab";
+    let hint = "the machine, or the coordinators' limits.max_connections, may be too small: \
+         try fewer services in a new lab";
     match measured.map_err(|error| error.hint(hint))?.unreplaced() {
         0 => {
-            fleet.say("removing the services as their leases lapse");
+            fleet.say("removing the services as their leases expire");
             fleet.crew.dismiss(&fleet.client).await
         }
         left => {

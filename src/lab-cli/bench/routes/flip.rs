@@ -106,13 +106,19 @@ impl<'a> Flips<'a> {
             self.lab = lab;
         }
         let (Some(closed), Some(opened)) = (applied.closed, applied.opened) else {
-            return Ok(Err("no node says that the routes were closed and opened".to_owned()));
+            return Ok(Err(
+                "no coordinator logged that the write route was closed and reopened".to_owned()
+            ));
         };
         let Some(moved) = moved else {
-            return Ok(Err(format!("nobody was at the new primary after {LONGEST:?}")));
+            return Ok(Err(format!(
+                "the proxy or the watchers did not reach the new primary within {LONGEST:?}"
+            )));
         };
         if self.args.address.is_some() && cut.is_none() {
-            return Ok(Err(format!("an old session was open {UNCUT:?} after the flip")));
+            return Ok(Err(format!(
+                "a session to the old primary was still open {UNCUT:?} after the route changed"
+            )));
         }
         Ok(Ok(Flip {
             moved: moved.saturating_duration_since(opened),
@@ -158,7 +164,7 @@ impl<'a> Flips<'a> {
 }
 
 fn not_well<T>(result: Result<T, regent_lab::LabError>) -> Outcome<T> {
-    result.map_err(|error| from_lab("the lab is not well", error))
+    result.map_err(|error| from_lab("the lab is not healthy", error))
 }
 
 /// The first success within that time.

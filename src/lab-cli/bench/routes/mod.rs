@@ -31,24 +31,24 @@ Example:
   regent bench routes --dir /tmp/lab --address 127.0.0.1:24571 --runs 30 -o json
   regent bench routes --dir /tmp/lab --watchers 1000 --runs 30 -o json
 
-The last line of -o json has p50_ms and max_ms from the routes' opening, and cut_p50_ms and cut_max_ms
-from their closing to the end of a session that was open.
+In the last line of -o json, p50_ms and max_ms are measured from when the new write route opens.
+cut_p50_ms and cut_max_ms run from when the old route closes until an open session is disconnected.
 ")]
 pub struct Args {
-    /// The lab; its primary is changed
+    /// Directory of the lab; the benchmark changes its primary
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
     /// The write port of a proxy
     #[arg(long, value_name = "HOST:PORT", required_unless_present = "watchers")]
     pub address: Option<String>,
-    /// How many watches of routes, instead of a proxy
+    /// Measure this many route watchers instead of a proxy
     #[arg(long, value_name = "N", conflicts_with = "address",
           value_parser = clap::value_parser!(u32).range(1..=50_000))]
     pub watchers: Option<u32>,
-    /// Over how many connections these are spread
+    /// Number of connections that the watchers share
     #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub connections: u32,
-    /// How often
+    /// Number of runs
     #[arg(long, default_value_t = 30)]
     pub runs: usize,
     /// How the primary is changed (switchover, freeze, host)
@@ -59,14 +59,17 @@ pub struct Args {
 /// Runs it.
 pub async fn run(context: &Context, args: Args) -> Outcome {
     if !matches!(args.fault, Fault::Switchover | Fault::Freeze | Fault::Host) {
-        return Err(CliError::usage(format!("cannot measure routes by {}", args.fault.as_str()))
-            .hint("use switchover, freeze or host"));
+        return Err(CliError::usage(format!(
+            "cannot measure routes with --fault {}",
+            args.fault.as_str()
+        ))
+        .hint("use switchover, freeze or host"));
     }
     let opened = lab::open(&args.dir)?;
     if opened.databases.is_none() {
         return Err(CliError::usage("cannot measure routes")
             .because(format!("the lab in {} has no databases", args.dir.display()))
-            .hint("make one without --nodes-only"));
+            .hint("create a lab without --nodes-only"));
     }
     let bar = progress::count(context.out, "flips", args.runs as u64);
     let mut flips = flip::Flips::begin(context, opened, &args).await?;

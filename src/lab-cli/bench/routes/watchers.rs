@@ -44,9 +44,12 @@ impl Watchers {
         let deadline = Instant::now() + BEGIN_WITHIN;
         while !watchers.all(|last| last.write.is_some()) {
             if Instant::now() >= deadline {
-                return Err(CliError::unreachable("cannot begin to watch")
-                    .because(format!("some of {count} watches were not served"))
-                    .hint("give more --connections: each carries a bounded number of streams"));
+                return Err(CliError::unreachable("cannot start the watchers")
+                    .because(format!("some of {count} watchers got no answer in time"))
+                    .hint(
+                        "raise --connections, because each connection carries a limited number \
+                         of streams",
+                    ));
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
