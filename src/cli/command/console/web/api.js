@@ -52,8 +52,8 @@ export async function call(path, body) {
     const data = JSON.parse(await answer.text(), (_, it) => (typeof it === "string" ? it.replace(STEERING, "\ufffd") : it));
     return answer.ok ? { data } : { error: { ...data.error, kind: answer.status === 401 ? "token" : data.error.kind } };
   } catch {
-    const hint = body ? "the action may have happened: look before you repeat it" : "check that `regent console` still runs";
-    return { error: { kind: "lost", what: "the console process does not answer", causes: [], hint } };
+    const hint = body ? "the action may have been applied: check before you retry" : "check that `regent console` still runs";
+    return { error: { kind: "lost", what: "the console process is not responding", causes: [], hint } };
   }
 }
 

@@ -45,14 +45,14 @@ function place(hash) {
  * @param {Poll<Overview>} poll @returns {{tone: string, title: string, detail?: unknown, to?: string[]} | undefined} */
 function alarm({ data, isStale, error, at }) {
   if (isStale) {
-    const title = `Not live: ${error?.what ?? "the answer of the console process is late"}`;
-    const shown = at ? `This is the state of ${instant(at)}. ` : "";
+    const title = `Not live: ${error?.what ?? "the console process is slow to respond"}`;
+    const shown = at ? `The data shown is from ${instant(at)}. ` : "";
     return { tone: "critical", title, detail: prose(`${shown}Check that \`regent console\` still runs.`) };
   }
   if (data?.unknown) {
     const { what, causes } = data.unknown;
-    const detail = data.totals ? "Roles are from the log of one coordinator, and may be old." : causes.join("; ");
-    return { tone: "critical", title: `Writes are unknown: ${what}`, detail, to: [link("coordinators"), "See coordinators"] };
+    const detail = data.totals ? "The roles shown come from a single coordinator, and may be out of date." : causes.join("; ");
+    return { tone: "critical", title: `Write status is unknown: ${what}`, detail, to: [link("coordinators"), "See coordinators"] };
   }
   if (!data?.totals) return;
   const { worst, at_risk, down, unknown, approvals } = data.totals;
@@ -63,8 +63,8 @@ function alarm({ data, isStale, error, at }) {
     return { tone: "critical", title: `${at_risk.service} has a critical problem`, detail: capital(fact), to: [link("problems"), "See problems"] };
   }
   if (!worst) return waits ? { tone: "warning", title: waits, to: review } : undefined;
-  const one = down ? `${worst.service} is down` : `Writes of ${worst.service} are unknown`;
-  const many = [down && `${counted(down, "service")} down`, unknown && `${counted(unknown, "service")} with unknown writes`];
+  const one = down ? `${worst.service} is down` : `The write status of ${worst.service} is unknown`;
+  const many = [down && `${counted(down, "service")} down`, unknown && `${counted(unknown, "service")} with unknown write status`];
   const title = down + unknown > 1 ? many.filter(Boolean).join(", ") : one;
   return { tone: down ? "critical" : "unknown", title, detail: waits, to: waits ? review : [link("fleet", worst.service), "Open"] };
 }
@@ -124,7 +124,7 @@ function App() {
   if (poll.error?.kind === "token") {
     return html`<main class="locked">
       <img src="icon.svg" alt="" />
-      ${heading("This tab has no valid token", prose("Open the whole link that `regent console` has printed."))}
+      ${heading("This tab has no valid token", prose("Open the full link that `regent console` printed, including its token."))}
     </main>`;
   }
   const action = urgent?.to && !hash.startsWith(urgent.to[0]) && html`<a class="button" href=${urgent.to[0]}>${urgent.to[1]}</a>`;

@@ -22,11 +22,11 @@ function happened({ operation, health, notes, old_host, protection, old_primary,
     Request: !health && asked.question,
     Now: health?.problems[0]?.what?.text,
     Cause: twoLines(cause, evidence.join("; ")),
-    "Begun by": starter(operation.by),
-    [health ? "In the way" : "Findings"]: notes.length && html`<ul>${notes.map((it) => html`<li>${it}</li>`)}</ul>`,
+    "Started by": starter(operation.by),
+    [health ? "Blocked by" : "Findings"]: notes.length && html`<ul>${notes.map((it) => html`<li>${it}</li>`)}</ul>`,
     [`Old primary ${operation.from}`]: old_host,
     [`If ${operation.from} still runs`]: old_primary,
-    [is_plain ? "Proofs" : "Proof of the bound"]: proof,
+    [is_plain ? "Proofs" : "Basis of the loss bound"]: proof,
     "Protection afterwards": protection,
     Overrides: asked.overrides.join(", "),
     Needs: needs.split("; ")[0],
@@ -61,7 +61,7 @@ function OneRequest({ service, id, identity, choose }) {
       html`<h2 class="subject">${subject(operation)}${health && writes(health)}</h2>`,
       operation.from && figures([
         ["Loss at most", bound(asked.loss), "of acknowledged commits", asked.loss.ms !== 0 && "critical"],
-        ["Likely loss", span(asked.likely_ms && Math.min(asked.likely_ms, asked.loss.ms ?? Infinity)), `if ${operation.from} stopped when last heard`],
+        ["Likely loss", span(asked.likely_ms && Math.min(asked.likely_ms, asked.loss.ms ?? Infinity)), `if ${operation.from} stopped at its last report`],
         ["Approvals", `${asked.votes.length} of ${asked.rules.needed}`, `for request ${id}`],
       ]),
       html`<div class="halves">${card("What happened", happened(request))}${card("Your answer", [own, answers, footer])}</div>`,
@@ -92,7 +92,7 @@ const requests = (rows) =>
     Request: (it) => anchor(link("approvals", it.service, it.approval?.id ?? 0), subject(it)),
     "Loss at most": (it) => (it.from && it.approval ? bound(it.approval.loss) : "–"),
     Approvals: (it) => `${it.approval?.votes.length} of ${it.approval?.rules.needed}`,
-  }, empty("No request waits for approval", "Regent asks here before a failover that the policy does not allow, and before a restore."));
+  }, empty("No request waits for approval", "Failovers, restores and other changes appear here when the policy requires approval."));
 
 /** @param {Screen} props */
 export function Approvals({ service, id, overview }) {

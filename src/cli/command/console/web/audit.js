@@ -20,11 +20,11 @@ export function Audit({ id }) {
         "Outcome and reason": (it) => twoLines(it.outcome_reason?.text ?? it.outcome, it.why_reason?.text ?? it.why),
       }, empty("No records"))}
       <footer>
-        <span>${prose("`regent audit verify` checks the hashes. This screen does not.")}</span>
+        <span>${prose("`regent audit verify` checks the audit log's hash chain. This screen does not check it.")}</span>
         ${id > 0 && html`<a class="button" href=${link("audit")}>Newest</a>`}
         ${older > 0 && html`<a class="button" href=${link("audit", "", older)}>Older</a>`}
       </footer>
     </div>`;
   };
-  return [heading("Audit", "Each change and each refused attempt, the newest first"), loaded(poll, body)];
+  return [heading("Audit", "Every change and every refused attempt, newest first"), loaded(poll, body)];
 }

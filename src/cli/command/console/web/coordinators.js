@@ -14,12 +14,12 @@ export function Coordinators({ overview: { coordinators, unknown } }) {
   if (!coordinators) return [heading("Coordinators", ""), unknown && failure(unknown)];
   const warnings = coordinators.warnings.map((it) => html`<li class="warning">${icon("warning")}<p>${prose(it)}</p></li>`);
   const members = table(coordinators.members, (it) => it.id, {
-    Node: (it) => twoLines(html`<strong>Node ${it.id}</strong>`, it.address),
+    Coordinator: (it) => twoLines(html`<strong>Coordinator ${it.id}</strong>`, it.address),
     State: state,
     Zone: (it) => `${it.locality.region}/${it.locality.zone}`,
-    "Names as leader": ({ own }) => (own ? twoLines(own.leader ? `node ${own.leader}` : "none", `term ${own.term}`) : "unknown"),
-    Applied: ({ own }) => number(own?.node.applied),
-    "Certificate ends in": ({ own }) => span(own?.node.certificate_expires_in_ms),
+    "Sees as leader": ({ own }) => (own ? twoLines(own.leader ? `coordinator ${own.leader}` : "none", `term ${own.term}`) : "unknown"),
+    "Applied log index": ({ own }) => number(own?.node.applied),
+    "Certificate expires in": ({ own }) => span(own?.node.certificate_expires_in_ms),
     Version: ({ own }) => (own ? twoLines(own.node.version, `up ${span(own.node.uptime_ms)}`) : "unknown"),
   });
   return [

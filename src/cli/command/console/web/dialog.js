@@ -26,7 +26,7 @@ export function ActionDialog({ title, verb, pledge, isReady, children, act, onCl
       ${children}
       <label class="field">
         Reason
-        <input name="reason" required pattern=".*\\S.*" maxlength="500" autocomplete="off" placeholder="Kept in the audit chain" />
+        <input name="reason" required pattern=".*\\S.*" maxlength="500" autocomplete="off" placeholder="Recorded in the audit log" />
       </label>
       ${pledge && html`<label class="pledge"><input type="checkbox" required />${pledge}</label>`}
       ${state.error && failure(state.error)}

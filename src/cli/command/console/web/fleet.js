@@ -36,8 +36,8 @@ const services = (rows) =>
     Replicating: standbys,
     "Loss if primary dies": (it) => exposure(it.primary_loss),
     "Last backup": backup,
-    "Drill passed": (it) => (it.drill ? lastDrill(it.drill.age_ms, it.drill.due) : "unknown"),
-  }, empty("No service is declared", "`regent services template` prints a declaration to begin with."));
+    "Last passed drill": (it) => (it.drill ? lastDrill(it.drill.age_ms, it.drill.due) : "unknown"),
+  }, empty("No service is declared", "`regent services template` prints a sample declaration."));
 
 /** @param {Pair[]} rows */
 export const pairs = (rows) =>
@@ -57,12 +57,12 @@ export function Fleet({ overview: { totals, unknown } }) {
   /** @param {number} count */
   const judged = (count) => number(unknown ? null : count);
   return [
-    heading("Fleet", totals && `${counted(totals.services, "service")}, troubled ones first`, search),
+    heading("Fleet", totals && `${counted(totals.services, "service")}, those with problems first`, search),
     loaded(poll, (/** @type {Page<Health> & {pairs: Pair[]}} */ page) => [
       totals && figures([
         ["Taking writes", judged(totals.ok), "confirmed by test commits", totals.ok && "ok"],
         ["Down", judged(totals.down), "no write is confirmed", totals.down && "critical"],
-        ["Unknown", number(totals.unknown), "no evidence either way", totals.unknown && "unknown"],
+        ["Unknown", number(totals.unknown), "writes may or may not work", totals.unknown && "unknown"],
         ["With problems", judged(totals.warnings), "still taking writes", totals.warnings && "warning"],
       ]),
       html`<div class="fleet">${paged(page, services)}</div>`,

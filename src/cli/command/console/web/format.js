@@ -40,7 +40,7 @@ export const lasts = (it) => (it.at_ms > it.since_ms ? `${it.since_exact ? "" : 
 /** @param {Exposure} it */
 export function exposure(it) {
   if (it?.kind === "nothing") return "none";
-  if (it?.kind === "no-standby") return "all not in a backup";
+  if (it?.kind === "no-standby") return "all that is not backed up";
   return it?.lag?.lower_bound === false ? `about ${span(it.lag.ms)}` : lag(it?.lag ?? null);
 }
 

@@ -43,7 +43,7 @@ export function LabPanel() {
         some.map(host),
       ])}
     </div>`),
-    html`<small>A kill is SIGKILL. ${lab.cannot_cut ? `This lab cannot cut links: ${lab.cannot_cut}.` : "A cut drops real packets."}</small>`,
+    html`<small>Kill sends SIGKILL. ${lab.cannot_cut ? `This lab cannot create network partitions: ${lab.cannot_cut}.` : "Cut creates a real network partition."}</small>`,
   ];
   return html`<aside class="lab" aria-label="Lab"><div class="stack"><h2>${icon("lab")}Lab</h2>${loaded(poll, body)}</div></aside>`;
 }

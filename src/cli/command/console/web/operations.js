@@ -12,20 +12,20 @@ const STAGES = {
   "switchover prepare": "The primary still serves, and runs a checkpoint.",
   "failover prepare": "Nothing is fenced yet. Regent first checks the policy, and asks for approval where that is needed.",
   drain: "Routers stop sending new sessions to the old primary.",
-  fence: "Regent shuts the old primary out, and collects both proofs.",
+  fence: "Regent fences the old primary, and checks that the new one has the required data.",
   approval: "Regent waits for approvers, or for the missing proofs.",
-  promote: "The new primary has its epoch, and PostgreSQL is promoted.",
+  promote: "Regent has chosen the new primary, and promotes it.",
   repair: "The write route is open. Standbys attach to the new primary.",
 };
 /** What the code of a proof means. @type {Record<string, string>} */
 const PROOFS = {
   out_stopped: "Its agent has confirmed that PostgreSQL has stopped.",
   out_resigned: "It has shut down cleanly, and has given up its role.",
-  out_lapsed: "Its lease has run out, and its fencer stops PostgreSQL before that.",
-  out_quorum_revoked: "Its commits wait for standbys, and these have left it.",
+  out_lapsed: "Its lease has expired, and its fencer kills PostgreSQL before the lease expires.",
+  out_quorum_revoked: "The standbys that must acknowledge its commits have detached from it.",
   out_approved: "Not proven: approvers have waived this proof.",
   complete_approved: "Not proven: approvers have accepted the loss.",
-  complete_within_bound: "Commits may be lost, within the bound of the policy.",
+  complete_within_bound: "Commits may be lost, within the policy's loss bound.",
   complete_holds_resignation: "It has the old primary's WAL up to the shutdown.",
 };
 const WAIVED = ["out_approved", "complete_approved", "complete_within_bound"];
@@ -50,7 +50,7 @@ export const operationTable = (rows) =>
     Stage: state,
     Primary: move,
     "Without writes": (it) => (it.outage_ms == null ? "–" : atMost(it.outage_ms)),
-    Began: (it) => twoLines(instant(it.history[0]?.at_ms), `by ${starter(it.by)}`),
+    Started: (it) => twoLines(instant(it.history[0]?.at_ms), `by ${starter(it.by)}`),
   }, empty("No operations yet", "Failovers, switchovers, drills and restores appear here."));
 
 /** The fleet shows the first few. */
@@ -61,7 +61,7 @@ export function RecentOperations() {
 
 export function Operations() {
   const { poll, search, paged } = useList("operations", CALM_MS, "Filter by service or kind");
-  return [heading("Operations", "Those under way, and then the newest", search), loaded(poll, (page) => paged(page, operationTable))];
+  return [heading("Operations", "Running operations first, then the most recent", search), loaded(poll, (page) => paged(page, operationTable))];
 }
 
 /** @param {Operation} it */
@@ -92,12 +92,12 @@ function body(it) {
   const [answer, isAsking] = [it.approval?.answer, !it.over && !it.to && it.approval && !it.approval.answer];
   const proofs = html`<ul class="lines">
     ${proof("Is the old primary unable to acknowledge writes?", it.out_proof, it.out)}
-    ${proof("Does the new primary have each acknowledged write?", it.complete_proof, it.complete)}
+    ${proof("Does the new primary have every acknowledged write?", it.complete_proof, it.complete)}
   </ul>`;
   const discarded = it.measured_losses.map(({ instance, count, partial, kept_in }) =>
     twoLines(`${partial ? "at least " : ""}${counted(count, "transaction")} on ${instance}`, count > 0 && `WAL kept in ${kept_in}`));
   const record = facts({
-    "Begun by": starter(it.by),
+    "Started by": starter(it.by),
     Reason: it.why?.text || it.reason,
     Goal: it.goal?.text,
     Result: it.end?.text,
@@ -106,7 +106,7 @@ function body(it) {
   });
   return [
     it.missed && notice("warning", "The operation has missed its goal", it.missed),
-    isAsking && notice("warning", "Approvers are asked", "",
+    isAsking && notice("warning", "Waiting for approval", "",
       html`<a class="button" href=${link("approvals", it.service, it.approval?.id ?? 0)}>Open the request</a>`),
     isRoleChange(it) && figures([
       ["Primary", move(it)],
@@ -116,7 +116,7 @@ function body(it) {
     ]),
     html`<div class="halves">
       ${card("Timeline", timeline(it))}
-      <div class="stack">${isRoleChange(it) && card("The two proofs", proofs)}${card("Record", record)}</div>
+      <div class="stack">${isRoleChange(it) && card("Safety proofs", proofs)}${card("Record", record)}</div>
     </div>`,
   ];
 }

@@ -76,8 +76,8 @@ export function table(rows, key, columns, otherwise) {
  * @template T @param {Poll<T>} poll @param {(data: T) => unknown} show */
 export function loaded({ data, error, isStale, at }, show) {
   if (!data) return error ? failure(error) : html`<p class="empty loading">Loading…</p>`;
-  const why = error ? [capital(error.what), ...error.causes].join(": ") : "The answer is late.";
-  return html`${isStale && html`<div class="late" role="alert">${notice("unknown", `Not live: this is the state of ${instant(at)}`, why)}</div>`}
+  const why = error ? [capital(error.what), ...error.causes].join(": ") : "The console process is slow to respond.";
+  return html`${isStale && html`<div class="late" role="alert">${notice("unknown", `Not live: the data shown is from ${instant(at)}`, why)}</div>`}
     <fieldset class="stack ${isStale ? "stale" : ""}" role="none" disabled=${isStale}>${show(data)}</fieldset>`;
 }
 

@@ -26,16 +26,16 @@ const alerts = ({ alerts, receivers }) => [
   }, empty("No alert is open"))),
   card("Receivers", table(receivers, (it) => it.name, {
     Receiver: (it) => html`<strong>${it.name}</strong>`,
-    Delivery: (it) => (it.problem ? twoLines(badge("critical", "Fails"), it.problem) : badge("ok", "No failure")),
+    Delivery: (it) => (it.problem ? twoLines(badge("critical", "Failing"), it.problem) : badge("ok", "No failure")),
     Pending: (it) => twoLines(number(it.pending), it.oldest_at_ms && `since ${instant(it.oldest_at_ms)}`),
     Dropped: (it) => (it.dropped ? badge("warning", number(it.dropped)) : "0"),
-  }, empty("No receiver is declared", "Regent pages no one. Add `[[notify.receivers]]` to the file of each node."))),
+  }, empty("No receiver is declared", "Regent sends no notifications. Add `[[notify.receivers]]` to every coordinator's configuration file."))),
 ];
 
 export function Problems() {
   const { poll, search, paged } = useList("problems", LIVE_MS, "Filter by service, code");
   return [
-    heading("Problems", "The leader's list, the most urgent first", search),
+    heading("Problems", "Open problems of all services, most urgent first", search),
     loaded(poll, (/** @type {Page<Problem & {service: string}> & {notify?: Alerts, unread?: import("./types.js").Failure}} */ page) => [
       paged(page, problems),
       page.notify ? alerts(page.notify) : page.unread && failure(page.unread),

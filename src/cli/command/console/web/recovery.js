@@ -8,7 +8,7 @@ import { anchor, badge, card, empty, figures, heading, loaded, table, twoLines, 
 import { html } from "./preact.js";
 import { tabs } from "./service.js";
 
-const PERIOD = "The last 30 days. An outage counts when it is over.";
+const PERIOD = "The last 30 days. An outage is included only after it has ended.";
 
 /** @param {Recovery} it */
 const availability = (it) => (it.observed_ms === 0 ? "unknown" : `${it.availability_percent}%`);
@@ -38,7 +38,7 @@ export function Recoveries() {
       "Without writes": (it) => twoLines(span(it.down_ms), outageCount(it)),
       "RTO and RPO": (it) => verdict(it, it.outages.flatMap((one) => one.missed).length),
       "Budget left": budget,
-      "Drill passed": (it) => lastDrill(it.drill_age_ms, it.drill_due),
+      "Last passed drill": (it) => lastDrill(it.drill_age_ms, it.drill_due),
     }, empty("No service is declared"));
   return [heading("Recovery", PERIOD, search), loaded(poll, (page) => paged(page, all))];
 }
@@ -47,7 +47,7 @@ export function Recoveries() {
 function restoreWindow(health) {
   if (!health?.restorable) return empty("Unknown", "The service has no backup program, or its primary has not reported its archive.");
   const { windows } = health.restorable;
-  if (!windows.length) return empty("No backup leads to the present data", "Run `regent agent backup` on the primary's host.");
+  if (!windows.length) return empty("No backup can restore the current data", "Run `regent agent backup` on the primary's host.");
   const first = windows[0][0];
   const share = (/** @type {number} */ ms) => `${(100 * ms) / Math.max(1, health.at_ms - first)}%`;
   return html`<div class="window">
@@ -60,11 +60,11 @@ function restoreWindow(health) {
 /** @param {Recovery} all */
 const outages = (all) =>
   table([...all.outages].reverse(), (it) => it.began_at_ms, {
-    Began: ({ operation, began_at_ms, cause }) =>
+    Started: ({ operation, began_at_ms, cause }) =>
       twoLines(operation ? anchor(link("operations", all.service, operation), instant(began_at_ms)) : instant(began_at_ms), cause),
     "Detected in": (it) => span(it.detect_ms || null),
     "Without writes": (it) => against(it.recover_ms, all.targets?.rto_ms),
-    Approvers: (it) => (it.approval_ms ? span(it.approval_ms) : "–"),
+    "Approval wait": (it) => (it.approval_ms ? span(it.approval_ms) : "–"),
     "Loss at most": (it) => against(it.lost_ms, all.targets?.rpo_ms),
     Targets: (it) => twoLines(verdict(all, it.missed.length), it.missed.join("; ")),
   }, empty("No outage has ended in this period"));
@@ -75,19 +75,19 @@ const drillTable = (service, rows) =>
     Drill: (it) => twoLines(anchor(link("operations", service, it.id), it.name), instant(it.asked_at_ms)),
     Outcome: (it) => twoLines(it.ended_at_ms ? badge(it.outcome === "passed" ? "ok" : "warning", it.outcome) : badge("busy", it.stage), it.reason),
     RTO: (it) => against(it.measured.rto_ms, it.targets.rto_ms),
-    Approvers: ({ measured }) => (measured.approval_ms == null ? "–" : span(measured.approval_ms)),
+    "Approval wait": ({ measured }) => (measured.approval_ms == null ? "–" : span(measured.approval_ms)),
     RPO: (it) => against(it.measured.rpo_ms, it.targets.rpo_ms),
-  }, empty("No drills yet", "`regent drill template` prints a plan to begin with."));
+  }, empty("No drills yet", "`regent drill template` prints a sample plan."));
 
 /** @param {Schedule[]} rows */
 const scheduleTable = (rows) =>
   table(rows, (it) => it.id, {
     Drill: ({ drill }) => twoLines(drill.name, drill.steps.join("; ")),
-    Window: ({ weekly, drill }) => twoLines(weekly, drill.every_days > 0 && `at most each ${counted(drill.every_days, "day")}`),
+    Window: ({ weekly, drill }) => twoLines(weekly, drill.every_days > 0 && `at most once in ${counted(drill.every_days, "day")}`),
     "Last run": ({ drill }) =>
       twoLines(drill.ran_at_ms ? instant(drill.ran_at_ms) : "never", drill.missed && badge("warning", `missed ${instant(drill.missed.from_ms)}`)),
     Next: ({ open, next }) => (open ? badge("busy", "due now") : next && instant(next.from_ms)),
-  }, empty("No drill runs by itself", "`regent drill add` declares one."));
+  }, empty("No drill is scheduled", "`regent drill add` declares one."));
 
 /** @param {Screen} props */
 export function OneRecovery({ service }) {
@@ -101,7 +101,7 @@ export function OneRecovery({ service }) {
         ["Availability", availability(it), aim(it)],
         ["Time without writes", span(it.down_ms), outageCount(it)],
         ["Error budget left", budget(it)],
-        ["Drill passed", drilled(it.drill_age_ms), it.drill_due && "a drill is due", it.drill_due && "warning"],
+        ["Last passed drill", drilled(it.drill_age_ms), it.drill_due && "a drill is due", it.drill_due && "warning"],
       ]),
       card("Outages", outages(it)),
       card("Restore window", restoreWindow(health), health && html`<small>Last backup: ${backup(health)}</small>`),

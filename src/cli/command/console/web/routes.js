@@ -28,18 +28,18 @@ function body({ routes, routers, silent_nodes }) {
   const reads = routes.reads.flatMap((tier, at) => tier.endpoints.map((it) => ({ ...it, choice: at + 1 })));
   const current = routers.filter((it) => it.current).length;
   return [
-    !routes.write && notice("warning", routes.holds ? "Routers keep the primary that they know" : "The write route is closed", routes.closed),
+    !routes.write && notice("warning", routes.holds ? "Routers keep using the last known primary" : "The write route is closed", routes.closed),
     figures([
       ["Writes go to", routes.write?.instance ?? (routes.holds ? "unknown" : "no instance"), routes.write?.address],
-      ["Epoch", routes.epoch?.text ?? "none", "rises with each new primary"],
+      ["Epoch", routes.epoch?.text ?? "none", "increases with every new primary"],
       ["Routers at this epoch", `${current} of ${routers.length}`, "", current < routers.length && "warning"],
     ]),
-    silent_nodes.length > 0 && notice("unknown", "Routers may be missing here", `Coordinators that do not answer: ${silent_nodes.join(", ")}`),
+    silent_nodes.length > 0 && notice("unknown", "The list of routers may be incomplete", `Coordinators that are not responding: ${silent_nodes.join(", ")}`),
     card("Routers", table(routers, (it) => routers.indexOf(it), {
       Router: (it) => twoLines(html`<strong>${it.name || it.principal}</strong>`, it.name && it.principal),
       Epoch: (it) => badge(it.current ? "ok" : "critical", it.epoch?.text ?? "none"),
       State: (it) => it.state,
-      Follows: (it) => `node ${it.node} by ${it.protocol}`,
+      "Connected to": (it) => `coordinator ${it.node} over ${it.protocol}`,
     }, empty("No router follows these routes", "A load balancer that only uses the health checks of agents is not listed."))),
     card("Read routes", table(reads, (it) => it.instance, {
       Instance: (it) => html`<strong>${it.instance}</strong>`,
@@ -47,7 +47,7 @@ function body({ routes, routers, silent_nodes }) {
       Zone: (it) => `${it.locality.region}/${it.locality.zone}`,
       Priority: (it) => it.choice,
       Weight: (it) => it.weight,
-    }, empty("No read route is known")), routes.reads_unknown && html`<small>This coordinator does not know the standbys yet</small>`),
+    }, empty("No read route is known")), routes.reads_unknown && html`<small>This coordinator does not have the standbys' status yet</small>`),
   ];
 }
 

@@ -39,7 +39,7 @@ export function Switchover({ health: { service, instances, primary }, onClose })
   };
   /** @param {{target: HTMLSelectElement}} event */
   const choose = (event) => setWish({ service, to: event.target.value });
-  return html`<${ActionDialog} title="Switch over ${service}" verb="Begin switchover" act=${act} onClose=${onClose}
+  return html`<${ActionDialog} title="Switch over ${service}" verb="Start switchover" act=${act} onClose=${onClose}
     isReady=${preview.data?.plan.missed === ""}>
     <div class="actions">
       <label class="field">
