@@ -92,8 +92,7 @@ pub async fn once(
     let not_well = |error| from_lab("the lab is not healthy", error);
     let view =
         wait_redundant(lab, REDUNDANT, &|_| {}).await.map_err(|error| not_well(error.into()))?;
-    let databases =
-        lab.databases.clone().ok_or_else(|| CliError::internal("the lab has no databases"))?;
+    let databases = lab.databases.clone().ok_or_else(|| CliError::internal("no databases"))?;
     let primary = view
         .primary()
         .and_then(|seen| databases.instance(&seen.id))
@@ -104,10 +103,7 @@ pub async fn once(
 
     let access = args.through.access(&databases)?;
     let table = Table::fresh("bench");
-    table
-        .create(&access, LONGEST)
-        .await
-        .or_internal(|| "cannot create the test table".to_owned())?;
+    table.create(&access, LONGEST).await.or_internal(|| "cannot create a table".to_owned())?;
     let writer = Writer::start(access.clone(), table.clone(), Pace::STEADY);
     let side = match args.fault.is_cut() {
         true => Some(Side::open(lab, &databases, primary).await?),
@@ -115,10 +111,7 @@ pub async fn once(
     };
     let probed = Table::fresh("probed");
     if args.fault.wants_prober() {
-        probed
-            .create(&access, LONGEST)
-            .await
-            .or_internal(|| "cannot create the test table".to_owned())?;
+        probed.create(&access, LONGEST).await.or_internal(|| "cannot create a table".to_owned())?;
     }
     let beside = match args.with_node {
         Some(role) => Some(role.seat(lab, admin, primary).await?),
