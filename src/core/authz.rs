@@ -61,7 +61,8 @@ worded!(Role {
 /// Not a role's name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{0:?} is no role; roles are node, agent, router, client, observer, operator, approver, auditor, admin"
+    "{0:?} is not a role; the roles are node, agent, router, client, observer, operator, \
+     approver, auditor, admin"
 )]
 pub struct UnknownRole(pub String);
 
@@ -148,7 +149,7 @@ pub enum SpiffeError {
     #[error("the URI is not spiffe://<trust>/<role>/<name>")]
     Path,
     /// Another trust domain.
-    #[error("trust domain {got:?} is not {want:?}")]
+    #[error("the trust domain is {got:?}, but {want:?} is expected")]
     Trust {
         /// What the certificate says.
         got: String,
@@ -159,7 +160,7 @@ pub enum SpiffeError {
     #[error(transparent)]
     Role(UnknownRole),
     /// A node with a name that is no id.
-    #[error("a node is named by its id, a number without leading zeros, and not {0:?}")]
+    #[error("a coordinator's name must be its id, a number without leading zeros, not {0:?}")]
     NodeId(String),
 }
 

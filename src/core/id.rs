@@ -138,11 +138,12 @@ pub enum NameError {
     #[error("it is empty")]
     Empty,
     /// Longer than [`MAX_NAME_BYTES`].
-    #[error("it has {0} bytes, the most is {MAX_NAME_BYTES}")]
+    #[error("it is {0} bytes long, and the maximum is {MAX_NAME_BYTES}")]
     TooLong(usize),
     /// A character outside the allowed set.
     #[error(
-        "it has {0:?}; allowed are a-z, A-Z, 0-9, '.', '_', '-' and '/', starting with a letter or digit"
+        "it contains {0:?}; allowed are a-z, A-Z, 0-9, '.', '_', '-' and '/', starting with a \
+         letter or digit"
     )]
     BadCharacter(char),
 }

@@ -71,7 +71,9 @@ impl Backoff {
             return step;
         }
         if directed.as_ms() < GRACE_MS[self.kill_count.min(GRACE_MS.len() - 1)] {
-            return Step::Stuck("waiting for the slow server, which has been restarted before");
+            return Step::Stuck(
+                "waiting longer for the slow server, because the agent has already restarted it",
+            );
         }
         (self.kill_count, self.killed_at) = (self.kill_count.saturating_add(1), now);
         Step::Kill

@@ -15,7 +15,7 @@ use crate::time::Micros;
 /// A primary that has resigned stays down for so long. Its next receipt replaces the resignation, by which a
 /// standby proves that it lacks nothing.
 const RESIGNED_FOR: Micros = Micros::from_ms(5_000);
-const UNCONFIRMED: Step = Step::Stuck("the lease is not confirmed yet");
+const UNCONFIRMED: Step = Step::Stuck("the coordinators have not confirmed the lease yet");
 
 /// The inputs of one choice.
 pub(super) struct Choice<'a> {
@@ -64,9 +64,10 @@ impl Choice<'_> {
         };
         halt(world).unwrap_or_else(|| match &directive.order {
             Order::Quarantined if world.is_running() => Step::Kill,
-            Order::Quarantined => {
-                Step::Stuck("quarantined: stop the agent, empty its state_dir, and start it again")
-            }
+            Order::Quarantined => Step::Stuck(
+                "this instance is quarantined: stop the agent, empty its state_dir, and start the \
+                 agent again",
+            ),
             Order::Stop { fence } => self.stop(*fence, false),
             Order::Resign { fence } => self.stop(*fence, true),
             order if self.local.engine == Engine::Exec => self.of_program(order, directive.epoch),
@@ -147,7 +148,7 @@ impl Choice<'_> {
             _ if world.run != Run::Standby || !world.answers || world.promoted < epoch => {
                 Step::Rest
             }
-            Some(None) if world.is_cut => Step::Stuck("a drill has cut the replication"),
+            Some(None) if world.is_cut => Step::Stuck("a drill has interrupted replication"),
             _ if world.is_cut => Step::Detach,
             Some(Some(set)) if set == upstream && world.streams && !world.open => Step::Open,
             Some(Some(set)) if set == upstream => Step::Rest,

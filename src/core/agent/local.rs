@@ -479,7 +479,7 @@ impl Local {
         match self.announced {
             Some((operation, since)) if self.doing.is_empty() && self.prepared.is_none() => {
                 let seconds = now.since(since).as_ms() / 1_000;
-                format!("checkpointing for switchover {operation}, for {seconds} s so far")
+                format!("running a checkpoint for switchover {operation} ({seconds} s so far)")
             }
             _ => self.doing.clone(),
         }

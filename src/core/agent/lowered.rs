@@ -112,20 +112,26 @@ impl Local {
         let refused = if told.is_strict { " (refused)" } else { "" };
         found.extend(seen.overrides.iter().map(|one| {
             let Override { role, database, value } = one;
-            format!("synchronous_commit = {value} for {role:?} in {database:?}{refused}")
+            format!(
+                "synchronous_commit = {value} for role {role:?} in database {database:?}{refused}"
+            )
         }));
         let sessions = &self.lowered.sessions;
         found.extend(sessions.iter().take(NAMED).map(|one| {
             let LoweredSession { pid, role, database, value, .. } = one;
             format!(
-                "synchronous_commit is {value} in the session {pid} of {role:?} in {database:?}"
+                "synchronous_commit is {value} in session {pid} of role {role:?} in database \
+                 {database:?}"
             )
         }));
         if sessions.len() > NAMED {
             found.push(format!("and in {} more", sessions.len() - NAMED));
         }
         if let (true, Some(why)) = (told.is_strict, &self.lowered.unseen) {
-            found.push(format!("sessions can hardly be seen, so the policy is not kept: {why}"));
+            found.push(format!(
+                "the agent cannot reliably inspect sessions, so the strict policy is not \
+                 enforced: {why}"
+            ));
         }
         found.join("; ")
     }

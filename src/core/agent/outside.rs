@@ -121,24 +121,31 @@ impl SourceLook {
         let Some((address, system, at, names)) = own().max_by_key(|it| it.2.timeline) else {
             return Err(match (self.writable().next(), self.unclear()) {
                 (Some((address, ..)), _) => {
-                    format!("{address} is another database system than this copy; not following it")
+                    format!(
+                        "{address} has a different system identifier than this standby; not \
+                         following it"
+                    )
                 }
-                (None, Some(why)) => format!("no listed host is known to take writes; {why}"),
-                (None, None) => "no listed host takes writes".to_owned(),
+                (None, Some(why)) => {
+                    format!("no host in follow.hosts is known to accept writes; {why}")
+                }
+                (None, None) => "no host in follow.hosts accepts writes".to_owned(),
             });
         };
         let rival =
             own().find(|it| it.0 != address && (it.1 != system || it.2.timeline == at.timeline));
         if let Some((rival, ..)) = rival {
-            return Err(format!("both {rival} and {address} take writes; changing to neither"));
+            return Err(format!(
+                "both {rival} and {address} accept writes, so the agent does not switch to either"
+            ));
         }
         match copy
             .at
             .filter(|own| own.timeline > at.timeline && !leaves_out(Mutant::SourceIsNewest))
         {
-            Some(_) => {
-                Err(format!("{address} takes writes on an older timeline than this copy has"))
-            }
+            Some(_) => Err(format!(
+                "{address} accepts writes, but on an older timeline than this standby's"
+            )),
             None => Ok((address, at, names)),
         }
     }
@@ -197,8 +204,9 @@ impl Source {
         match look.primary(copy) {
             Ok((address, _, names)) if would_wait(names, &Follow::stream_of(copy.me)) => {
                 let why = format!(
-                    "{address} would count this stream as a synchronous standby, so the agent does not \
-                     stream. Name only its own standbys in synchronous_standby_names, which is '{names}'"
+                    "{address} would treat this instance as a synchronous standby, so the agent \
+                     does not stream. List only the source's own standbys in its \
+                     synchronous_standby_names, which is '{names}'"
                 );
                 (Aim::Leave, Some(why))
             }

@@ -31,13 +31,15 @@ pub fn judge(content: &Content, source: Option<u64>) -> Result<(), String> {
     }
     match (content.system, source) {
         (Some(found), Some(wanted)) if found != wanted => Err(format!(
-            "is of database system {found}, and the service is of {wanted}: move it away, or correct \
-             postgres.data_dir"
+            "has system identifier {found}, but the service has {wanted}: move it away, or \
+             correct postgres.data_dir"
         )),
         (Some(_), Some(_)) => Ok(()),
         _ if content.has_mark || content.is_half_rebuilt => Ok(()),
-        _ => Err("holds files that are not Regent's: move them away, or correct postgres.data_dir"
-            .into()),
+        _ => Err(
+            "contains files that are not Regent's: move them away, or correct postgres.data_dir"
+                .into(),
+        ),
     }
 }
 

@@ -158,17 +158,19 @@ impl Watch {
     pub fn gave_up(&mut self, gone: &[Keeper], space: Space, now: Reading) -> Option<String> {
         let most = gone.iter().max_by_key(|it| it.bytes)?;
         let then = match most.purpose {
-            Purpose::Site => "the other site will be refilled",
-            Purpose::Upgrade => "the upgrade aborts",
-            Purpose::Standby | Purpose::Other => "its standby will read the archive or be cloned",
+            Purpose::Site => "the other site will have to load this site's data again",
+            Purpose::Upgrade => "the upgrade is aborted",
+            Purpose::Standby | Purpose::Other => {
+                "its standby will catch up from the archive or be cloned again"
+            }
         };
         let more = match gone.len() - 1 {
             0 => String::new(),
             count => format!(" and {count} more"),
         };
         let detail = format!(
-            "the agent has given up the slot {}{more} with {} MiB left on the disk: {then}. A larger \
-             disk bridges a longer absence",
+            "the agent dropped replication slot {}{more} because only {} MiB were left on the \
+             disk: {then}. A larger disk keeps WAL for longer",
             most.name,
             space.free >> 20
         );
@@ -181,21 +183,27 @@ impl Watch {
 
 fn warning(keeper: &Keeper, may_go: bool, space: Space) -> String {
     let advice = match (keeper.purpose, may_go) {
-        (Purpose::Standby, true) => "start its standby or grow the disk, or the agent gives it up",
-        (Purpose::Site, true) => {
-            "mend the pair's stream or grow the disk, or the agent gives it up"
+        (Purpose::Standby, true) => {
+            "start the slot's standby or enlarge the disk, or the agent will drop the slot"
         }
-        (Purpose::Upgrade, _) => "grow the disk, or the upgrade aborts",
+        (Purpose::Site, true) => {
+            "repair replication to the other site or enlarge the disk, or the agent will drop the \
+             slot"
+        }
+        (Purpose::Upgrade, _) => "enlarge the disk, or the upgrade will be aborted",
         (Purpose::Standby | Purpose::Site, false) => {
-            "its stream is too slow; grow the disk, or lower max_slot_wal_keep_size"
+            "replication through the slot is too slow; enlarge the disk, or lower \
+             max_slot_wal_keep_size"
         }
         (Purpose::Other, _) => {
-            "let its client catch up, drop it on the primary, or lower max_slot_wal_keep_size"
+            "let the slot's client catch up, drop the slot on the primary, or lower \
+             max_slot_wal_keep_size"
         }
     };
     let (name, kept, free) = (&keeper.name, keeper.bytes >> 20, space.free >> 20);
     format!(
-        "the slot {name} keeps {kept} MiB of WAL, and {free} MiB are left on the disk: {advice}"
+        "replication slot {name} keeps {kept} MiB of WAL, and {free} MiB are left on the disk: \
+         {advice}"
     )
 }
 
@@ -265,7 +273,7 @@ mod tests {
             let gone = watch.look(space(700, 100), &kept(&[(Standby, false, 500)]), at(0));
             watch.gave_up(&gone, space(700, 100), at(0));
             watch.look(roomy, &kept(&[]), at(1));
-            assert!(watch.detail().unwrap().contains("given up the slot s0 with 100 MiB"));
+            assert!(watch.detail().unwrap().contains("slot s0 because only 100 MiB"));
             assert!(watch.needs_slots(roomy));
             watch.look(roomy, &kept(&slots), at(seconds));
             assert_eq!((watch.detail(), watch.needs_slots(roomy)), (None, false));

@@ -160,7 +160,7 @@ fn lead(notebook: &Notebook, world: &World, epoch: Epoch, set: &SyncSet) -> Step
             Step::SetNames(set.clone())
         }
         // C8: nothing before the renewal of this very grant was acknowledged.
-        _ if !world.holds_lease => Step::Stuck("the lease is not confirmed yet"),
+        _ if !world.holds_lease => Step::Stuck("the coordinators have not confirmed the lease yet"),
         _ if !leads => Step::NoteLead(epoch),
         (Data::Present(OnDisk::Primary), Run::Down) if lacks_names(world, set) => {
             Step::SetNames(set.clone())
@@ -233,7 +233,8 @@ fn serve(world: &World, epoch: Epoch, set: &SyncSet) -> Step {
 /// The next step until the epoch is written, and a commit has returned under the set. New names end a block.
 fn confirm(world: &World, epoch: Epoch, set: &SyncSet, is_exposed: bool) -> Option<Step> {
     if world.blocked && world.lag != Lag::Within && !leaves_out(Mutant::BlockLasts) {
-        (world.written < epoch).then_some(Step::Stuck("commits wait for the other region"))
+        (world.written < epoch)
+            .then_some(Step::Stuck("commits are waiting for a standby in another region"))
     } else if lacks_names(world, set) && is_exposed && world.halt == Halt::Unknown {
         // An earlier start of the agent may have left a block, and no node has named the policy yet.
         Some(Step::Rest)
@@ -280,7 +281,7 @@ fn follow(world: &World, epoch: Epoch, upstream: &InstanceName) -> Step {
             }
             if world.is_cut {
                 return match world.upstream() {
-                    Some(None) => Step::Stuck("a drill has cut the replication"),
+                    Some(None) => Step::Stuck("a drill has interrupted replication"),
                     _ => Step::Detach,
                 };
             }
@@ -415,7 +416,10 @@ fn fetch(
     upto: &Position,
 ) -> Step {
     let Some(pledge) = notebook.pledge.as_ref().filter(|pledge| pledge.fence == fence) else {
-        return Step::Stuck("cannot fetch WAL: this standby has not detached for this failover");
+        return Step::Stuck(
+            "cannot fetch WAL: this standby has not detached from the old primary for this \
+             failover",
+        );
     };
     if pledge.position.is_some_and(|own| own.covers(upto)) {
         return send_if_missing(world, pledge, Step::Rest);
@@ -430,9 +434,9 @@ fn fetch(
             Step::Pledge(Pledge { fence, proof, position, is_proven: true })
         }
         (Run::Standby, Some(None)) if is_here && !world.replayed => Step::Replay,
-        (Run::Standby, _) if world.diverged == Some(true) => {
-            Step::Stuck("cannot fetch: this standby has WAL that the source standby lacks")
-        }
+        (Run::Standby, _) if world.diverged == Some(true) => Step::Stuck(
+            "cannot fetch WAL: this standby has WAL that the source standby does not have",
+        ),
         (Run::Standby, _) => Step::Follow(from.clone()),
         // D16: only `Follow` compares.
         (Run::Down, _) => Step::StartStandby(None),

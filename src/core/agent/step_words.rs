@@ -57,11 +57,16 @@ impl fmt::Display for Step {
             Self::Stuck(why) => write!(f, "{why}"),
             Self::Kill => write!(f, "killing the server"),
             Self::ShutDown => write!(f, "stopping the server after its last write"),
-            Self::Withdraw => write!(f, "stopping a primary that may not take writes"),
-            Self::CloseOnDisk => write!(f, "marking the data directory as a standby's"),
+            Self::Withdraw => write!(f, "stopping a primary that is not allowed to accept writes"),
+            Self::CloseOnDisk => write!(f, "marking the data directory as a standby"),
             Self::FindEnd => write!(f, "finding the end of the WAL"),
-            Self::Pledge(_) => write!(f, "recording the fence receipt"),
-            Self::SendReceipt => write!(f, "sending the fence receipt"),
+            Self::Pledge(_) => {
+                write!(f, "recording on disk that this instance has stopped or detached")
+            }
+            Self::SendReceipt => write!(
+                f,
+                "confirming to the coordinators that this instance has stopped or detached"
+            ),
             Self::Detach => write!(f, "detaching from the upstream"),
             Self::Replay => write!(f, "replaying the remaining WAL"),
             Self::StartStandby(Some(from)) => write!(f, "starting as a standby of {from}"),
@@ -74,19 +79,25 @@ impl fmt::Display for Step {
             Self::Compare(from) => write!(f, "comparing the timeline history with {from}"),
             Self::Rewind(from) => write!(f, "rewinding to the history of {from}"),
             Self::Clone(from) => write!(f, "cloning the database of {from}"),
-            Self::NoteLead(epoch) => write!(f, "recording the primary role of epoch {epoch}"),
+            Self::NoteLead(epoch) => {
+                write!(f, "recording on disk that this instance is the primary of epoch {epoch}")
+            }
             Self::EnsureSlots => write!(f, "updating the replication slots"),
-            Self::SetNames(set) => write!(f, "applying the sync set {set}"),
+            Self::SetNames(set) => write!(f, "setting the synchronous standbys to {set}"),
             Self::Block => write!(f, "making commits wait for the other region"),
             Self::StartPrimary => write!(f, "starting as primary"),
             Self::Promote(0) => write!(f, "promoting"),
             Self::Promote(timeline) => write!(f, "promoting to timeline {timeline} or later"),
             Self::WriteEpoch(epoch) => write!(f, "writing the first commit of epoch {epoch}"),
-            Self::ConfirmSet(_) => write!(f, "confirming the sync set"),
-            Self::ReportCovered(_) => write!(f, "reporting that the sync set has caught up"),
+            Self::ConfirmSet(_) => {
+                write!(f, "confirming that the new synchronous standbys are in effect")
+            }
+            Self::ReportCovered(_) => {
+                write!(f, "reporting that the synchronous standbys have caught up")
+            }
             Self::ReportPromoted(epoch) => write!(f, "reporting the promotion of epoch {epoch}"),
             Self::ReportHistory(epoch, _) => write!(f, "reporting the history of epoch {epoch}"),
-            Self::SetGates(_) => write!(f, "setting the write gates of the partitions"),
+            Self::SetGates(_) => write!(f, "allowing or blocking writes for each partition"),
             Self::Open => write!(f, "opening to clients"),
             Self::Greet => write!(f, "allowing logins, but no reads yet"),
             Self::Close => write!(f, "closing to clients"),

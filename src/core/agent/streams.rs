@@ -121,8 +121,8 @@ impl ForeignStreams {
             let part = if stream.slot_of.is_some() { "replication slot" } else { "name" };
             let Stream { name, origin, .. } = stream;
             let text = format!(
-                "the WAL receiver {name:?} ({origin}) is not {of}, but uses its {part}: the agent \
-                 disconnects it. Give that receiver another {part}"
+                "the WAL receiver {name:?} ({origin}) is not {of}, but uses its {part}, so the \
+                 agent disconnects it. Give that receiver another {part}"
             );
             let could_acknowledge = is_quorum && name.eq_ignore_ascii_case(names.of(of));
             self.newest = Some(Ended { at: now, text, could_acknowledge });

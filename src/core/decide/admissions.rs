@@ -26,7 +26,7 @@ pub(super) fn record(health: &Health<'_>, decision: &mut Decision) {
         if since.any(|it| it.resource == resource && it.outcome.recorded() == admitted.detail) {
             continue;
         }
-        let text = format!("{resource}: {}; recording that", admitted.detail);
+        let text = format!("{resource}: {}; recording that in the audit log", admitted.detail);
         let (verb, outcome) = (Verb::InstanceSpeak, admitted.detail.clone());
         let act = ClusterCommand::RecordAct { verb, resource, outcome, reason: WHY.into() };
         decision.propose(Command::Cluster(act), text);

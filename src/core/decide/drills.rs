@@ -99,7 +99,9 @@ fn describe(turn: &Turn) -> String {
         Turn::End => "the step has finished".to_owned(),
         Turn::Lag(ms) => format!("a standby lags by {ms} ms"),
         Turn::Stop(_, why) => format!("{why}; stopping the drill"),
-        Turn::Arrive(None) => "the original primary is primary; finishing the drill".to_owned(),
+        Turn::Arrive(None) => {
+            "the original primary is the primary again; finishing the drill".to_owned()
+        }
         Turn::Arrive(Some(why)) => format!("cannot switch back to the original primary: {why}"),
     }
 }

@@ -148,7 +148,7 @@ impl Expiry {
                 self.pending.clear();
                 decision.say(
                     false,
-                    "this node is no longer the leader; suspending lease expiry".into(),
+                    "this coordinator is no longer the leader; suspending lease expiry".into(),
                 );
             }
             return decision;
@@ -168,8 +168,8 @@ impl Expiry {
             decision.say(
                 false,
                 format!(
-                    "leading in term {term}; watching {sessions} sessions and {grants} \
-                     unconfirmed grants"
+                    "this coordinator is the leader in term {term}; watching {sessions} sessions \
+                     and {grants} unconfirmed lease grants"
                 ),
             );
         }
@@ -181,8 +181,8 @@ impl Expiry {
             decision.say(
                 false,
                 format!(
-                    "lease clocks are at {clocks}, the state is at {state}; suspending lease \
-                     expiry"
+                    "the lease timers are at revision {clocks}, but the state is at revision \
+                     {state}; suspending lease expiry"
                 ),
             );
             return decision;
@@ -206,7 +206,8 @@ impl Expiry {
         if let SkewVerdict::Differs { against, peers } = view.skew {
             if !self.abstaining {
                 let text = format!(
-                    "{against} of {peers} peers contradict this clock; suspending lease expiry"
+                    "this coordinator's clock disagrees with {against} of {peers} other \
+                     coordinators; suspending lease expiry"
                 );
                 decision.say(false, text);
             }
@@ -218,7 +219,9 @@ impl Expiry {
             clock.restart(view.now);
             decision.say(
                 false,
-                "the peers agree with this clock again; restarting the lease timers".into(),
+                "this coordinator's clock agrees with the others again; restarting the lease \
+                 timers"
+                    .into(),
             );
         }
         false
@@ -249,8 +252,8 @@ impl Expiry {
                 decision.say(
                     false,
                     format!(
-                        "session {session} does not confirm {name} {epoch}, but leads other \
-                         elections; waiting for its TTL"
+                        "session {session} has not confirmed its lease of {name} (epoch {epoch}), \
+                         but leads other elections; waiting for its TTL to expire"
                     ),
                 );
             } else {
@@ -260,7 +263,10 @@ impl Expiry {
         });
         if !unused.is_empty() {
             let names = list(unused.iter().map(|one| format!("{} {}", one.election, one.epoch)));
-            decision.say(true, format!("grants were not confirmed; revoking them: {names}"));
+            decision.say(
+                true,
+                format!("lease grants were not confirmed in time; revoking them: {names}"),
+            );
             decision.commands.push(Command::Session(SessionCommand::ExpireGrants { unused }));
         }
     }
@@ -276,8 +282,8 @@ fn open_grants(view: &View<'_>, clock: &mut NodeClock, decision: &mut Decision) 
     }
     if !clock.is_waiting() {
         let text = format!(
-            "leases of {held_ms} ms from before incarnation {incarnation} may still be valid; \
-             suspending grants"
+            "leases of up to {held_ms} ms from before the cluster's restore or recovery \
+             (incarnation {incarnation}) may still be valid; granting no leases until they expire"
         );
         decision.say(false, text);
     }
@@ -285,7 +291,8 @@ fn open_grants(view: &View<'_>, clock: &mut NodeClock, decision: &mut Decision) 
         decision.say(
             true,
             format!(
-                "all leases from before incarnation {incarnation} have expired; resuming grants"
+                "all leases from before the cluster's restore or recovery (incarnation \
+                 {incarnation}) have expired; granting leases again"
             ),
         );
         decision.commands.push(Command::Cluster(ClusterCommand::OpenGrants { incarnation }));

@@ -81,7 +81,7 @@ pub(super) fn close(health: &Health<'_>, decision: &mut Decision) {
         } else {
             continue;
         };
-        let text = format!("{name}: {reason}; closing that problem of failover {id}");
+        let text = format!("{name}: {reason}; closing the problem that failover {id} left open");
         let (operation, closed) = (Some(*id), Closed { fence, loss: !fence });
         let command = ServiceCommand::Acknowledge { operation, closed, reason };
         decision.propose(Command::Service(name.clone(), command), text);

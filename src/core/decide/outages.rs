@@ -63,7 +63,9 @@ impl Outages {
             if view.state.level() >= MEASURES_LEVEL {
                 let is_new = view.state.records().get(name).is_none_or(|row| row.since.is_none());
                 if is_new && health.role.promoted.is_some() {
-                    let text = format!("{name}: the service has a primary; recording its outages");
+                    let text = format!(
+                        "{name}: the service has a primary; recording its outages from now on"
+                    );
                     decision
                         .propose(Command::Service(name.clone(), ServiceCommand::BeginRecord), text);
                 }
@@ -71,7 +73,7 @@ impl Outages {
             }
             for outage in self.services.entry(name.clone()).or_default().look(&health) {
                 let text = format!(
-                    "{name}: the service took no writes for {} ms ({}); recording the outage",
+                    "{name}: the service accepted no writes for {} ms ({}); recording the outage",
                     outage.span.length_ms(),
                     outage.cause
                 );

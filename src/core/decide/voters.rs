@@ -43,9 +43,11 @@ pub fn survive<'a>(
     for Locality { region, zone, .. } in places {
         let area = match goal {
             Survive::Instance => return Ok(()),
-            Survive::Zone if zone.is_empty() => return Err("a voter names no zone".to_owned()),
+            Survive::Zone if zone.is_empty() => {
+                return Err("a voting coordinator has no zone configured".to_owned());
+            }
             Survive::Region if region.is_empty() => {
-                return Err("a voter names no region".to_owned());
+                return Err("a voting coordinator has no region configured".to_owned());
             }
             Survive::Zone => format!("zone {region}/{zone}"),
             Survive::Region => format!("region {region}"),
@@ -56,7 +58,7 @@ pub fn survive<'a>(
     let too_many = if leaves_out(Mutant::MajorityOutside) { all / 2 + 1 } else { all.div_ceil(2) };
     match areas.into_iter().find(|(_, there)| *there >= too_many) {
         Some((area, there)) => {
-            Err(format!("{area} has {there} of {all} voters, so the others are no majority"))
+            Err(format!("{area} has {there} of {all} voters, so the others are not a majority"))
         }
         None => Ok(()),
     }
@@ -174,7 +176,7 @@ impl Seat {
         });
         let best = better.min_by_key(|one| (rank(one), stake(one), one.node))?;
         let (calm, again, why) = if is_closed(&leader.place) {
-            (CALM_TO_LEAVE, LEAVE_AGAIN_AFTER, "the leader's area is evacuated")
+            (CALM_TO_LEAVE, LEAVE_AGAIN_AFTER, "the leader's zone or region is evacuated")
         } else if rank(best) < rank(leader) {
             (CALM, AGAIN_AFTER, "leader_regions prefers another region")
         } else {

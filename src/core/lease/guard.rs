@@ -7,7 +7,10 @@ use crate::mutant::{Mutant, leaves_out};
 
 /// Refused: a higher epoch has acted here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("epoch {given} is over: {highest} has acted here; ask who holds the lease now")]
+#[error(
+    "epoch {given} is over: this resource has already accepted the newer epoch {highest}; check \
+     who holds the lease now"
+)]
 pub struct EpochOver {
     /// What the request carried.
     pub given: Epoch,
@@ -74,7 +77,7 @@ mod tests {
         assert_eq!(guard.admit(epoch(2, 3)), Ok(()));
         let over = guard.admit(epoch(1, 9)).expect_err("2.3 has acted");
         assert_eq!(over, EpochOver { given: epoch(1, 9), highest: epoch(2, 3) });
-        assert!(over.to_string().starts_with("epoch 1.9 is over: 2.3 has acted here"));
+        assert!(over.to_string().contains("has already accepted the newer epoch 2.3"));
         // A restart that keeps the highest epoch changes nothing. One that forgets it admits every
         // epoch.
         assert!(EpochGuard::since(guard.highest()).admit(epoch(1, 9)).is_err());

@@ -134,10 +134,10 @@ impl fmt::Display for Closed {
             Self::Fenced { kind } => write!(f, "a {kind} is under way"),
             Self::Draining => f.write_str("a switchover is about to begin"),
             Self::Promoting => f.write_str("the new primary has not promoted yet"),
-            Self::Lapsed => f.write_str("the primary's lease is over"),
-            Self::Undeclared => f.write_str("the primary is declared no more"),
+            Self::Lapsed => f.write_str("the primary's lease has expired"),
+            Self::Undeclared => f.write_str("the primary is no longer declared"),
             Self::Unproven { .. } => {
-                f.write_str("this node cannot prove that the primary's lease still runs")
+                f.write_str("this coordinator cannot prove that the primary's lease is still valid")
             }
         }
     }

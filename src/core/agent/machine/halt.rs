@@ -106,7 +106,8 @@ impl Machine {
     }
 
     pub(super) fn host_stops(&mut self) {
-        let why = "the host shuts down; the agent stops its server when no role change needs it";
+        let why = "the host is shutting down; the agent stops its server as soon as no switchover \
+            or failover needs it";
         self.set_condition(ConditionKind::HostStops, Some(why.to_owned()));
     }
 

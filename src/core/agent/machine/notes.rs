@@ -105,25 +105,32 @@ impl Machine {
         }
         let so = match purpose {
             Purpose::Directive(told, _) => return self.put_off(told, error),
-            Purpose::Start { .. } => "this start does not count as accepted",
-            Purpose::Latch => "a restart forgets that this primary needs a confirmed lease",
-            Purpose::Certify => "standby acknowledgements cannot replace the lease",
-            Purpose::Pledge(_) => "the nodes get no receipt for the fence",
+            Purpose::Start { .. } => "this start is not recorded as accepted by the coordinators",
+            Purpose::Latch => {
+                "after a restart, the agent would forget that this primary needs a confirmed lease"
+            }
+            Purpose::Certify => {
+                "this primary cannot keep running on standby acknowledgements if its lease expires"
+            }
+            Purpose::Pledge(_) => {
+                "the agent cannot confirm to the coordinators that this instance has stopped or \
+                 detached"
+            }
             Purpose::Host => "after a reboot this primary may need an approval",
             Purpose::HoldRecord => {
                 self.record_is_in_doubt();
-                "a hold may not survive a restart of the agent"
+                "a hold (running without the coordinators) may not survive a restart of the agent"
             }
-            Purpose::Lead => "this instance does not become primary",
+            Purpose::Lead => "this instance cannot become primary",
         };
         self.log(Notice::NotStored { error, so });
     }
 
     fn put_off(&mut self, told: Box<Instruction>, error: String) {
-        let problem = format!("cannot write the agent's state file (notebook): {error}");
+        let problem = format!("cannot write the agent's state file: {error}");
         if self.local.problem != problem {
             self.local.problem = problem;
-            self.log(Notice::NotStored { error, so: "the new directive waits" });
+            self.log(Notice::NotStored { error, so: "the coordinators' new order is postponed" });
         }
         if self.book.led != Epoch::NONE && ends_a_primary(&told.directive.order) {
             self.latch("another instance may be primary");

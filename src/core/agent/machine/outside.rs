@@ -10,8 +10,9 @@ use crate::role::outside::SourceReport;
 
 /// O1: each clone loads the source, so the agent gives up after so many that led to no stream.
 const MOST_CLONES: u32 = 3;
-const WAL_GOES: &str = "the source removed the WAL after each clone, before this copy could stream; not \
-    cloning again. Set policy.follow.slot_prefix, or raise wal_keep_size there and restart this agent";
+const WAL_GOES: &str = "after every clone, the source removed WAL before this standby could \
+    stream it; not cloning again. Set policy.follow.slot_prefix, or raise wal_keep_size on the \
+    source and restart this agent";
 
 #[derive(Debug, Default)]
 pub(super) struct Outside {

@@ -345,8 +345,8 @@ impl Machine {
                 None => "the former rpo_ms".to_owned(),
             };
             format!(
-                "commits wait, so that a loss of this region stays within {limit}: a standby in another \
-                 region has not confirmed the recent commits"
+                "commits are blocked, because no standby in another region has confirmed the \
+                 recent commits, and losing this region could otherwise exceed {limit}"
             )
         });
         self.set_condition(ConditionKind::RpoBlocks, detail);

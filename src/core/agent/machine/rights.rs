@@ -255,7 +255,7 @@ impl Machine {
     pub(super) fn note_refusal(&mut self) {
         let void = self.session().filter(|_| self.grant.0 > 0).and_then(|it| it.void);
         if matches!(void, Some(VoidReason::SessionGone | VoidReason::NonceStale)) {
-            self.latch("a renewal was refused");
+            self.latch("the coordinators refused a lease renewal");
         }
     }
 

@@ -229,15 +229,19 @@ fn follow_receivers(view: &View<'_>, members: &Members, decision: &mut Decision)
     let stored = view.state.subscriptions();
     for receiver in named.iter().filter(|it| !stored.contains_key(**it)) {
         let command = AlertCommand::Subscribe { receiver: (*receiver).clone() };
-        let text =
-            format!("a node's file names the new receiver {receiver}; adding it to the outbox");
+        let text = format!(
+            "a coordinator's configuration file lists the new receiver {receiver}; queueing \
+             alerts for it"
+        );
         decision.propose(Command::Alert(command), text);
     }
     let all_answer = !members.is_empty() && members.values().all(Option::is_some);
     for receiver in stored.keys().filter(|it| all_answer && !named.contains(it)) {
         let command = AlertCommand::Unsubscribe { receiver: receiver.clone() };
-        let text =
-            format!("no node's file names the receiver {receiver}; removing it from the outbox");
+        let text = format!(
+            "no coordinator's configuration file lists the receiver {receiver}; removing its \
+             alert queue"
+        );
         decision.propose(Command::Alert(command), text);
     }
 }

@@ -16,7 +16,8 @@ pub struct Advice {
     pub fix: String,
 }
 
-const RENEW: &str = "replace its files (`regent pki issue`, or your own CA); no restart is needed";
+const RENEW: &str =
+    "replace the certificate files (`regent pki issue`, or your own CA); no restart is needed";
 
 fn say(what: impl Display, fix: impl Display) -> Advice {
     Advice { what: what.to_string(), fix: fix.to_string() }
@@ -66,12 +67,17 @@ impl Finding {
                 "run `regent doctor` again when that is resolved",
             ),
             Self::ZonesUnchecked(names) => say(
-                format!("the declaration names no zone for {}", list(names, ", ")),
-                "declare region, zone and host in the locality of each instance",
+                format!("the declaration specifies no zone for {}", list(names, ", ")),
+                "set region, zone and host in the locality of every instance",
             ),
             Self::BaselineUnchecked(names) => say(
-                format!("too few samples of write latency or lag from {}", list(names, ", ")),
-                "wait 20 s after a change of leader or primary; upgrade agents of an older release",
+                format!(
+                    "there are too few samples from {} to tell whether write latency or lag is \
+                     unusual",
+                    list(names, ", ")
+                ),
+                "try again 20 s after a change of leader or primary; upgrade any agent that runs \
+                 an older release",
             ),
             Self::Instance(name, flaw) => instance(name, flaw, service),
             Self::Recovery(it) => recovery(it, service),
@@ -83,47 +89,55 @@ fn cluster(risk: &ClusterRisk) -> Advice {
     match risk {
         ClusterRisk::NoLeader { up_count, voter_count } => say(
             format!(
-                "no failover is possible without a leader; voters up: {up_count} of {voter_count}"
+                "no failover is possible, because the coordinators have no leader; voters up: \
+                 {up_count} of {voter_count}"
             ),
-            "start or reconnect the nodes; if most are gone for good, see `regent recover-quorum`",
+            "start or reconnect the coordinators; if most are permanently lost, see `regent \
+             recover-quorum`",
         ),
         ClusterRisk::NoSpareNode { up_count, voter_count } => say(
             format!(
-                "if one more node fails, all failovers stop; voters up: {up_count} of {voter_count}"
+                "if one more coordinator fails, no failover is possible; voters up: {up_count} of \
+                 {voter_count}"
             ),
             if up_count < voter_count {
-                "bring the missing nodes back"
+                "start or reconnect the missing coordinators"
             } else {
-                "run three or five nodes: `regent members add`"
+                "run three or five coordinators: `regent members add`"
             },
         ),
         ClusterRisk::NodesTogether(domain, _) => say(
-            format!("if {domain} fails, the nodes lose their majority, and all failovers stop"),
-            format!("keep most of the voters outside {domain}: `regent members add`"),
+            format!(
+                "if {domain} fails, the coordinators lose their majority, and no failover is \
+                 possible"
+            ),
+            format!("place a majority of the coordinators outside {domain}: `regent members add`"),
         ),
         ClusterRisk::NodeDown(id) => say(
-            format!("node {id} is down or cut off"),
+            format!("coordinator {id} is down or unreachable"),
             "start it, repair its network, or replace it (docs/runbooks.md)",
         ),
         ClusterRisk::NodeImpaired(id, why) => say(
-            format!("node {id}: {why}"),
-            "read that node's log, and repair its host or replace the node (docs/runbooks.md)",
+            format!("coordinator {id}: {why}"),
+            "read that coordinator's log, then repair its host or replace the coordinator \
+             (docs/runbooks.md)",
         ),
         ClusterRisk::NodeUnchecked(id) => say(
             format!(
-                "node {id} does not answer this client, so its disk and certificate are unknown"
+                "coordinator {id} is unreachable from this host, so its disk and certificate were \
+                 not checked"
             ),
-            "run `regent doctor` on a host that reaches all nodes",
+            "run `regent doctor` on a host that can reach all coordinators",
         ),
         ClusterRisk::HistoryLarge(id, size) => history(*id, *size),
         ClusterRisk::CertificateExpires(what) => say(what, RENEW),
         ClusterRisk::AuthorityExpires(what) => {
-            say(what, "replace the authority: `regent pki rotate`")
+            say(what, "replace the certificate authority: `regent pki rotate`")
         }
         ClusterRisk::ServicesUnchecked { why, is_old_release } => say(
-            format!("failovers, disks, backups and drills of services were not examined: {why}"),
+            format!("the services' failovers, disks, backups and drills were not checked: {why}"),
             if *is_old_release {
-                "upgrade the nodes; until then use `regent simulate` and `regent explain`"
+                "upgrade the coordinators; until then use `regent simulate` and `regent explain`"
             } else {
                 "run `regent doctor` again when `regent status` shows a leader"
             },
@@ -136,10 +150,13 @@ fn history(node: NodeId, size: HistorySize) -> Advice {
     let (used, free) = (size.bytes >> 20, free.unwrap_or_default());
     let verb = if size.keep_records.is_some() { "lower" } else { "set" };
     say(
-        format!("the audit history of node {node} takes {used} MiB of its Raft log's disk{free}"),
         format!(
-            "save the chain with `regent audit export`, then {verb} `audit.keep_records` in each \
-             node's file (docs/security.md)"
+            "the audit log of coordinator {node} uses {used} MiB on the disk that holds its Raft \
+             log{free}"
+        ),
+        format!(
+            "save the audit log with `regent audit export`, then {verb} `audit.keep_records` in \
+             every coordinator's configuration file (docs/security.md)"
         ),
     )
 }
@@ -180,8 +197,8 @@ fn single_point(
     let Advice { what, fix } = match then {
         Consequence::NoInstance => say("no instance is left", format!("add {standby}")),
         Consequence::NoMajority => say(
-            "writes stop, because the nodes lose their majority",
-            format!("keep most of the voters outside {domain}: `regent members add`"),
+            "writes stop, because the coordinators lose their majority",
+            format!("place a majority of the coordinators outside {domain}: `regent members add`"),
         ),
         Consequence::NoFailover(why) => say(
             format!("no standby takes over: {why}"),
@@ -200,27 +217,39 @@ fn single_point(
 }
 
 fn shortfall(it: Shortfall, service: &str) -> Advice {
-    const TIGHTEN: &str = "use quorum mode, lower policy.ttl_ms, or relax `regent slo set-targets`";
+    const TIGHTEN: &str =
+        "use quorum mode, lower policy.ttl_ms, or relax the target with `regent slo set-targets`";
     match it {
         Shortfall::Rto { wait_ms, target_ms } => {
             let (wait, target) = (span(wait_ms), span(target_ms));
-            say(format!("a failover would take about {wait}; the tier's RTO is {target}"), TIGHTEN)
+            say(
+                format!(
+                    "a failover would take about {wait}, but the RTO of the service's tier is \
+                     {target}"
+                ),
+                TIGHTEN,
+            )
         }
         Shortfall::Rpo { loss_ms, target_ms } => {
             let (loss, target) = (loss_ms.map_or("any amount".to_owned(), span), span(target_ms));
             say(
-                format!("a failover may lose {loss} of writes; the tier's RPO is {target}"),
+                format!(
+                    "a failover may lose {loss} of writes, but the RPO of the service's tier is \
+                     {target}"
+                ),
                 TIGHTEN,
             )
         }
         Shortfall::LossBound { max_ms, usual_ms } => say(
             format!(
-                "a failover in lease mode may lose {usual_ms} ms; the policy allows {max_ms} ms"
+                "a failover in lease mode may lose {usual_ms} ms of writes, but the policy allows \
+                 only {max_ms} ms"
             ),
             format!("set policy.loss_bound.max_ms to {usual_ms}, or use quorum mode"),
         ),
         Shortfall::HoldLimit => say(
-            "policy.hold_limit_ms proves nothing: an earlier fencer of this primary had no limit",
+            "a failover cannot rely on policy.hold_limit_ms, because an earlier fencer process of \
+             this primary ran without that limit",
             format!("regent switchover {service} --reason ..."),
         ),
     }
@@ -230,45 +259,53 @@ fn instance(name: &InstanceName, flaw: &Flaw, service: &str) -> Advice {
     match flaw {
         Flaw::Silent => say(
             format!(
-                "{name} does not report, so its fencer, disk, lag and certificates are unknown"
+                "the agent of {name} is not reporting, so its fencer, disk, lag and certificates \
+                 were not checked"
             ),
-            "start its agent, or fix its certificate or its network to the coordinators",
+            "start the agent, or fix its certificate or its network connection to the coordinators",
         ),
         Flaw::DiskUnchecked => say(
-            format!("{name} reports no figure for its free disk"),
-            format!("see in `regent explain {service}` whether the server runs there"),
+            format!("{name} does not report its free disk space"),
+            format!("check with `regent explain {service}` whether its server is running"),
         ),
         Flaw::CloneLacksRoom(Room::Short(bytes)) => say(
-            format!("a clone would not fit the disk of {name}, even in the place of its data"),
+            format!(
+                "the disk of {name} is too small for a new clone, even if the current data is \
+                 removed first"
+            ),
             format!("add at least {} MiB to that disk", bytes.div_ceil(1 << 20)),
         ),
         Flaw::CloneLacksRoom(Room::Ask) => say(
             format!(
-                "a clone would not fit beside the data of {name}, and would wait for an operator"
+                "the disk of {name} has no room for a new clone next to the current data, so \
+                 cloning would wait for an operator"
             ),
             "enlarge that disk, or add a third instance; `regent reinit --discard` removes the data first",
         ),
         Flaw::CloneLacksRoom(Room::ForBoth | Room::ForOne) => say(
             format!(
-                "a clone would not fit beside the data of {name}, so Regent would remove that first"
+                "the disk of {name} has no room for a new clone next to the current data, so \
+                 Regent would remove that data first"
             ),
-            "enlarge that disk before a restore or an upgrade, which need room for both",
+            "enlarge that disk before a restore or an upgrade, which need room for the old and \
+             the new data",
         ),
         Flaw::CommitsSlow { now_us, usual_us } => {
             let [now, usual] =
                 [now_us, usual_us].map(|us| format!("{}.{}", us / 1_000, us / 100 % 10));
             say(
-                format!("test writes on {name} take {now} ms, and usually {usual} ms"),
-                "check disk and load of the primary and its synchronous standbys, and their network",
+                format!("test writes on {name} take {now} ms, compared with the usual {usual} ms"),
+                "check the disks, load and network of the primary and its synchronous standbys",
             )
         }
         Flaw::LagUnusual { now_ms, usual_ms } => say(
             format!(
-                "{name} replays {} or more behind, and usually {}",
+                "the replay lag of {name} is {} or more, compared with the usual {}",
                 span(*now_ms),
                 span(*usual_ms)
             ),
-            "look for a long query on that standby, a slow disk or network, or a bulk write",
+            "look for a long-running query on that standby, a slow disk or network, or a bulk \
+             write",
         ),
     }
 }
@@ -276,13 +313,16 @@ fn instance(name: &InstanceName, flaw: &Flaw, service: &str) -> Advice {
 fn recovery(it: &Readiness, service: &str) -> Advice {
     match it {
         Readiness::BackupsUnchecked => say(
-            "the primary has not listed a backup repository, so a restore may be impossible",
-            "set backup.program in each agent's file; if it is set, try again in a minute",
+            "the primary has not reported a backup repository, so a restore may be impossible",
+            "set backup.program in every agent's configuration file; if it is already set, try \
+             again in a minute",
         ),
         Readiness::PastGaps => say(
-            "the archive has a gap before its newest backup, so some past times cannot be restored",
+            "the WAL archive has a gap before the newest backup, so some earlier points in time \
+             cannot be restored",
             format!(
-                "find out what removed WAL; `regent status {service}` shows the restorable times"
+                "find out what removed the WAL; `regent status {service}` shows which times can \
+                 be restored"
             ),
         ),
         Readiness::DrillOld { age_ms } => {

@@ -226,9 +226,12 @@ pub fn left(area: &Area, view: &View<'_>, voters: &[Voter]) -> Vec<String> {
         };
         let reports = view.facts.of(name, primary).is_some_and(|fact| is_fresh(fact, view.now));
         let why = if spec.instance(primary).is_some_and(is_there) {
-            Some(format!("its primary {primary} is there"))
+            Some(format!("its primary {primary} is in that area"))
         } else if !reports {
-            Some(format!("its primary {primary} does not report, so its needs are unknown"))
+            Some(format!(
+                "its primary {primary} is not reporting, so Regent cannot tell whether it depends \
+                 on that area"
+            ))
         } else {
             let forecast = forecaster.of(name);
             let is_harmless = forecast.takes_writes() && !forecast.degrades;
@@ -246,7 +249,8 @@ pub fn coordinators_left(area: &Area, voters: &[Voter]) -> Vec<String> {
     if !after.have_majority() {
         let (outside, all) = (after.left(), after.count);
         left.push(format!(
-            "the coordinators: only {outside} of {all} voters are outside and reachable"
+            "the coordinators: only {outside} of {all} voters are reachable and outside that \
+             area, which is not a majority"
         ));
     }
     if let Some(leader) = voters.iter().find(|one| one.leads && area.holds(&one.place)) {

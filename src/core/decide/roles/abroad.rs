@@ -136,7 +136,7 @@ impl<'l> Look<'l> {
             return Action::Wait(format!("{what}; {} has denied the failover; {again}", denied.by));
         }
         let (Some(next), Some(case)) = (self.subject_abroad(id, row), self.case(None)) else {
-            let why = format!("{what}; no failover candidate is reachable");
+            let why = format!("{what}; no standby that could be promoted is reachable");
             // No renewal withdraws what was never asked, so it would fence a primary that returns much later.
             let away = self.memory.candidate_away.map(|since| self.view.now.since(since));
             let is_over = asked.is_none() && away >= Some(CANDIDATE_AWAY);
@@ -157,7 +157,7 @@ impl<'l> Look<'l> {
             return self.open(
                 row,
                 format!(
-                    "the hold limit has passed, and the policy allows a loss of {loss}; failing \
+                    "hold_limit_ms has passed, and the policy allows a loss of {loss}; failing \
                      over"
                 ),
             );

@@ -25,7 +25,7 @@ impl Look<'_> {
             now.since(self.memory.cutover.insert(seen.unwrap_or(((row.id, row.stage), now))).1);
         let patience = if row.stops_writes() { PATIENCE_WITHOUT_WRITES } else { PATIENCE };
         let due: Vec<_> = row.due.iter().map(InstanceName::as_str).collect();
-        let waits = format!("cutover {} ({}) waits for {}", row.id, row.stage, due.join(", "));
+        let waits = format!("cutover {} ({}) is waiting for {}", row.id, row.stage, due.join(", "));
         if row.stage == Stage::Swap {
             let heir = self.heir(row).filter(|_| lasted >= patience || row.due.is_empty());
             return Some(heir.map_or(Action::Wait(waits), |candidate| {
@@ -55,7 +55,8 @@ impl Look<'_> {
             && self.role.fence.is_none()
         {
             let text = format!(
-                "cutover {}: approval request {} is void ({why}); requesting approval again",
+                "cutover {}: approval request {} is no longer valid ({why}); requesting approval \
+                 again",
                 row.id, asked.id
             );
             let again = ApprovalCommand::AskAgain { approval: asked.id };

@@ -53,7 +53,9 @@ impl Look<'_> {
         };
         let most = fence.receipts.iter().filter_map(ahead).max_by_key(|(position, _)| *position);
         let (position, from) = most?;
-        let text = format!("{from} has more WAL; {to} fetches from {from} up to {position}");
+        let text = format!(
+            "{from} has more WAL; {to} fetches the missing WAL from {from} up to {position}"
+        );
         match &self.role.instances.get(to)?.directive.order {
             Order::Fetch { fence: of, from: at, .. } if *of == fence.fence && at == from => {
                 let since = self.memory.fetch.map_or(self.view.now, |fetch| fetch.since);

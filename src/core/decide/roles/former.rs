@@ -78,7 +78,7 @@ impl Look<'_> {
         }
         if self.view.state.level() < EVIDENCE_LEVEL {
             return wait(&format!(
-                "the former primary does not report, and replacing it safely needs feature level \
+                "the former primary is not reporting, and replacing it safely needs feature level \
                  {EVIDENCE_LEVEL}. Upgrade all coordinators"
             ));
         }
@@ -139,7 +139,10 @@ impl Look<'_> {
                  still accept writes"
             )));
         }
-        let text = format!("the standbys have been detached for {waited_ms} ms; recording that");
+        let text = format!(
+            "the standbys have been detached for {waited_ms} ms; recording that the wait for the \
+             former primary is over"
+        );
         Some(self.propose(RoleCommand::OutwaitFormer { fence, standbys, waited_ms }, text))
     }
 

@@ -131,7 +131,7 @@ impl<'l> Look<'l> {
             finding.why.clone(),
         );
         let held = match self.freeze() {
-            Some(_) => "a freeze is in force",
+            Some(_) => "a change freeze is in force",
             None => "a failover would need approval",
         };
         let text = format!(

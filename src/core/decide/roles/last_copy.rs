@@ -70,7 +70,10 @@ impl<'l> Look<'l> {
             Some(answer) if !answer.granted => reason!(approval_denied, id, by = answer.by, why),
             Some(answer) => match self.case(Some(id))?.out(candidate) {
                 Ok(_) => {
-                    let text = format!("{} approved it, though {why}; promoting it", answer.by);
+                    let text = format!(
+                        "{} approved the promotion, though {why}; promoting the instance",
+                        answer.by
+                    );
                     let grant =
                         || self.grant(fence, candidate, case.loss(candidate), Some(id), text);
                     return Some(self.without_loss(fence, candidate).unwrap_or_else(grant));

@@ -35,6 +35,6 @@ impl Look<'_> {
                 text,
             );
         };
-        Action::Wait(format!("the host of {holder} shuts down; no switchover: {why_not}"))
+        Action::Wait(format!("the host of {holder} is shutting down; no switchover: {why_not}"))
     }
 }

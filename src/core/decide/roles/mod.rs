@@ -338,8 +338,10 @@ impl Look<'_> {
         let line = match &away[..] {
             _ if self.memory.idle.as_ref() == Some(&away) => String::new(),
             [] => IDLE.to_owned(),
-            [one] => format!("standby {one} is silent or not streaming; {IDLE}"),
-            all => format!("standbys {} are silent or not streaming; {IDLE}", all.join(", ")),
+            [one] => format!("standby {one} is not reporting or not streaming; {IDLE}"),
+            all => {
+                format!("standbys {} are not reporting or not streaming; {IDLE}", all.join(", "))
+            }
         };
         self.memory.idle = Some(away);
         line

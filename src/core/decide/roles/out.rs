@@ -51,7 +51,8 @@ impl Look<'_> {
         if !is_limited || self.case(None).is_none_or(|case| case.earlier_limit_ms().is_some()) {
             return Action::Fine;
         }
-        let why = "hold_limit_ms proves nothing: an earlier fencer of this primary had no limit";
+        let why = "a failover cannot rely on hold_limit_ms, because an earlier fencer process of \
+            this primary ran without that limit";
         Action::Wait(format!(
             "{why}; run `regent switchover {}` to put the limit in force",
             self.name
@@ -73,7 +74,7 @@ impl Look<'_> {
         let (service, holder, fence) = (self.name.clone(), self.role.holder.as_ref()?, fence.fence);
         let by_limit = self.passed_limit_ms(&case).map(|limit_ms| {
             let text = format!(
-                "{holder} has not renewed its lease within its hold limit of {limit_ms} ms; \
+                "{holder} has not renewed its lease within hold_limit_ms ({limit_ms} ms); \
                  recording it as fenced"
             );
             (limit_ms, text)
@@ -99,7 +100,8 @@ impl Look<'_> {
             }
             _ => approval.is_some() || since >= RECEIPTS_WITHIN,
         };
-        let text = format!("{holder} may still run; calling the fence hook to power its host off");
+        let text =
+            format!("{holder} may still be running; calling the fence hook to power off its host");
         (is_needed && is_due).then_some(Action::Do(
             Command::Role(service, RoleCommand::BeginHook { fence, timeout_ms }),
             text,

@@ -59,20 +59,23 @@ impl<'a> Look<'a> {
                 return Some(refuse(why));
             }
             Err(Obstacle::Passing(why)) => {
-                return Some(Action::Wait(format!("the takeover waits: {why}")));
+                return Some(Action::Wait(format!("the takeover is waiting: {why}")));
             }
             Err(Obstacle::Work(what)) => {
-                return Some(Action::Wait(format!("the takeover waits for {what}")));
+                return Some(Action::Wait(format!("the takeover is waiting for {what}")));
             }
         };
         let text = match row.request_for(Some(&end), &self.spec.policy.approvals, self.view.wall) {
             Some(asked) if asked.is_granted() => format!("promoting {}", end.candidate),
             Some(asked) => {
-                return Some(Action::Wait(format!("the takeover waits for approval {}", asked.id)));
+                return Some(Action::Wait(format!(
+                    "the takeover is waiting for approval request {}",
+                    asked.id
+                )));
             }
             None => "requesting approval".to_owned(),
         };
-        let text = format!("no host of the source takes writes; {text}");
+        let text = format!("no host of the source accepts writes; {text}");
         Some(Action::Do(step(TakeoverStep::Conclude(id, end)), text))
     }
 
@@ -92,7 +95,7 @@ impl<'a> Look<'a> {
         let title = format!("{} {}", work.kind.name(), work.id);
         let Some(first) = done.first().map(ToString::to_string) else {
             let next = work.left().next().map(ToString::to_string).unwrap_or_default();
-            return Action::Wait(format!("{title} waits for {next}"));
+            return Action::Wait(format!("{title} is waiting for {next}"));
         };
         let command = WorkCommand::Advance { work: work.id, done, turn: work.turn };
         Action::Do(Command::Work(self.name.clone(), command), format!("{title}: {first} done"))
@@ -147,7 +150,8 @@ impl<'a> Look<'a> {
             });
         let replays =
             candidates().find(|(_, seen, it)| it.end.is_none() && seen.run == Run::Standby);
-        let replay = replays.map(|(one, ..)| Obstacle::Work(format!("the replay of {}", one.name)));
+        let replay =
+            replays.map(|(one, ..)| Obstacle::Work(format!("{} to replay its WAL", one.name)));
         let Some((candidate, _, source, holds)) = best else {
             return Err(replay.unwrap_or(Obstacle::Passing(reason!(no_copy_of_source))));
         };

@@ -128,12 +128,12 @@ impl Look<'_> {
             && self.role.routes_open
             && !leaves_out(Mutant::RoutesFirst);
         let ready = match has_checkpointed || row.phase != Phase::Prepare {
-            true => "the primary has checkpointed",
+            true => "the primary has finished its checkpoint",
             false => "the primary is not open for clients, and needs no checkpoint",
         };
         if row.phase == Phase::Prepare && awaits {
             let (service, operation) = (self.name.clone(), id);
-            let text = format!("{ready}; draining its routes");
+            let text = format!("{ready}; closing the routes to the primary");
             return Some(Action::Do(
                 Command::Role(service, RoleCommand::CloseRoutes { operation }),
                 text,
@@ -152,6 +152,6 @@ impl Look<'_> {
                 reason: row.reason.clone(),
             },
         );
-        Some(Action::Do(command, format!("{ready}; shutting it down")))
+        Some(Action::Do(command, format!("{ready}; shutting the primary down")))
     }
 }

@@ -147,8 +147,8 @@ impl<'l> Look<'l> {
         };
         let (what, holder) = (Verdict::WritesBlocked, &late.holder);
         let text = format!(
-            "{what}: the first commit of {holder} waits for the recovery of {name}; {NO_FAILOVER}it \
-             would restart that recovery"
+            "{what}: the first commit on {holder} is waiting for {name} to finish recovery; \
+             {NO_FAILOVER}a failover would restart that recovery"
         );
         self.memory.found = Some(what);
         Action::Wait(text)

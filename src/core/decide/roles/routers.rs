@@ -60,7 +60,7 @@ impl Look<'_> {
         match silent_nodes {
             _ if routers.share_has(revision, percent) => None,
             0 => Some(format!("{have} of {all} routers have applied the change")),
-            _ => Some(format!("{silent_nodes} nodes have not reported their routers")),
+            _ => Some(format!("{silent_nodes} coordinators have not reported their routers")),
         }
     }
 }

@@ -46,8 +46,8 @@ impl<'l> Look<'l> {
         let (to, why) = match self.obstacle(finding)? {
             _ if may_be_busy => {
                 return Some(Action::Wait(format!(
-                    "{what}; the server may only be busy, and its failover would not be automatic; \
-                     waiting for its agent until the lease ends"
+                    "{what}; the server may only be busy, and a failover would not be automatic; \
+                     waiting for its agent until the lease expires"
                 )));
             }
             Obstacle::Loss(to, why) => (to, why),
@@ -59,7 +59,7 @@ impl<'l> Look<'l> {
         if self.case(None)?.policy.loss_bound.on_violation == OnViolation::Refuse {
             return Some(wait(why));
         }
-        let text = format!("{what}; the primary still runs, and {why}; requesting approval");
+        let text = format!("{what}; the primary is still running, and {why}; requesting approval");
         let command = RoleCommand::AskFirst {
             to: to.clone(),
             holds: self.replayed(to),
@@ -118,8 +118,8 @@ impl<'l> Look<'l> {
         match why {
             Some(why) => self.close(id, why),
             None => Action::Wait(format!(
-                "{what}; the primary still runs, and the loss of a failover needs approval: \
-                 `regent approvals show {name}`"
+                "{what}; the primary is still running, and a failover needs approval because it \
+                 may lose data: `regent approvals show {name}`"
             )),
         }
     }

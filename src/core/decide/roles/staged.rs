@@ -27,7 +27,9 @@ impl Look<'_> {
             return Some(self.way_back(fence, since, false).unwrap_or_else(waits));
         };
         if self.lacks_standbys(fence, to) && since < BACK_AFTER {
-            return Some(Action::Wait(format!("waiting for the receipts of the standbys of {to}")));
+            return Some(Action::Wait(format!(
+                "waiting for the future standbys of {to} to confirm that they have detached"
+            )));
         }
         Some(self.try_grant(fence, candidate).unwrap_or_else(|why| {
             self.ask(fence, to)

@@ -93,7 +93,7 @@ impl Look<'_> {
             let (what, who) = (Verdict::ReplicationBroken, broken.join(", "));
             self.memory.found = Some(what);
             return Action::Wait(format!(
-                "{what}: running standbys do not stream from {holder}: {who}"
+                "{what}: these standbys are running, but not streaming from {holder}: {who}"
             ));
         }
         if !lagging.is_empty() {

@@ -144,7 +144,7 @@ impl<'a> Keeper<'a> {
         }
         let next = match permit {
             _ if work.kind == WorkKind::Reload || self.health.open_role_change().is_some() => {
-                Ok(Action::Wait(format!("{title} waits for {}", list(work.left()))))
+                Ok(Action::Wait(format!("{title} is waiting for {}", list(work.left()))))
             }
             Some(permit) => self.follow(work, permit, &title),
             None if work.turn == Turn::Undecided && self.age < REPORTED_WITHIN => {
@@ -167,7 +167,7 @@ impl<'a> Keeper<'a> {
         let now = self.health.view.now;
         let known = self.memory.obstacle.take().filter(|(was, _)| *was == why);
         let (why, since) = self.memory.obstacle.insert(known.unwrap_or((why, now))).clone();
-        let text = format!("{title} waits: {why}");
+        let text = format!("{title} is waiting: {why}");
         if now.since(since) < PASSES_WITHIN || work.waits_for.as_ref() == Some(&why) {
             return Action::Wait(text);
         }
@@ -186,7 +186,7 @@ impl<'a> Keeper<'a> {
         if serves && seen.is_none_or(|it| it.worked < work.id) {
             // The log hears of a lost stream only when the sync set changes.
             if let Answer::Waits(why) = self.check(work, instance) {
-                let text = format!("{title}: {why}; revoking the permit of {instance}");
+                let text = format!("{title}: {why}; revoking the permission to stop {instance}");
                 return Ok(self.propose(WorkCommand::Revoke { permit: permit.id, why }, text));
             }
         }
@@ -213,9 +213,9 @@ impl<'a> Keeper<'a> {
             // The obstacle is gone.
             _ if work.waits_for.is_some() => {
                 let command = WorkCommand::Hold { work: work.id, why: Reason::NONE };
-                Ok(self.propose(command, format!("{title} goes on with {instance}")))
+                Ok(self.propose(command, format!("{title} continues with {instance}")))
             }
-            _ => Ok(Action::Wait(format!("{title} waits for {instance}"))),
+            _ => Ok(Action::Wait(format!("{title} is waiting for {instance}"))),
         }
     }
 
@@ -282,7 +282,7 @@ impl<'a> Keeper<'a> {
     /// the primary orders them. So the check must pass for each, and counts on one that is just restarting.
     fn without_permits(&self, work: &'a Work, title: &str) -> Action {
         let Health { primary, role, spec, .. } = self.health;
-        let waits = |why: String| Action::Wait(format!("{title} waits{why}"));
+        let waits = |why: String| Action::Wait(format!("{title} is waiting{why}"));
         let left = || waits(format!(" for {}", list(work.left())));
         if !matches!(work.kind, WorkKind::Restart { .. }) || work.turn == Turn::Primary {
             return left();
@@ -375,7 +375,9 @@ impl<'a> Keeper<'a> {
             let streaming = self.streaming_beside(instance);
             let answer = self.health.may_stop(instance, &streaming);
             if (keeps_up || !streaming.contains(instance)) && !matches!(answer, Answer::Waits(_)) {
-                let text = format!("renaming the stream of {instance}");
+                let text = format!(
+                    "reconnecting {instance} so that it streams under a new application_name"
+                );
                 return Some(self.permit(instance, Purpose::Rename, text));
             }
         }
@@ -387,10 +389,12 @@ impl<'a> Keeper<'a> {
         let instance = &permit.instance;
         let streams = self.health.stream_of(instance) == [Some(true); 2];
         if self.age < REPORTED_WITHIN || !streams && self.has_streamed(instance, HOLDS_UP_AFTER) {
-            return Action::Wait(format!("waiting for {instance} to stream under its new name"));
+            return Action::Wait(format!(
+                "waiting for {instance} to stream under its new application_name"
+            ));
         }
         let command = WorkCommand::Revoke { permit: permit.id, why: Reason::NONE };
-        self.propose(command, format!("the stream of {instance} has its new name"))
+        self.propose(command, format!("{instance} has its new application_name"))
     }
 }
 

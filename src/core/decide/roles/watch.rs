@@ -206,7 +206,7 @@ impl Look<'_> {
             return Action::Fine;
         }
         let text = if away.is_empty() {
-            "all standbys stream again; finishing the operation".to_owned()
+            "all standbys are streaming again; finishing the operation".to_owned()
         } else {
             format!(
                 "not all standbys came back in time; finishing the operation without {}",

@@ -63,8 +63,8 @@ impl Look<'_> {
         };
         let witness = case.hold_witnesses().find(has_waited)?;
         let text = format!(
-            "{witness} has detached, and has flushed nothing for {ttl_ms} ms; recording the end of the \
-             primary's hold"
+            "witness standby {witness} has detached, and has flushed no WAL for {ttl_ms} ms, so \
+             the old primary can no longer run without its lease; recording that"
         );
         (self.has_facts && !case.is_hold_over()).then_some((ttl_ms, text))
     }
