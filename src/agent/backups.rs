@@ -128,7 +128,7 @@ async fn watch_archive(
 /// a later restore could follow the history of the staged copy (R7).
 async fn archive_kept(engine: &dyn Archiver, tell: impl Fn(Option<String>)) {
     let lacks = |why: &str| {
-        tell(Some(format!("cannot archive the last WAL from before a restore: {why}")));
+        tell(Some(format!("cannot archive the last WAL written before the restore: {why}")));
     };
     loop {
         let mut attempt = engine.archive_kept();
@@ -142,7 +142,7 @@ async fn archive_kept(engine: &dyn Archiver, tell: impl Fn(Option<String>)) {
         match result {
             Ok(0) => break,
             Ok(added) => {
-                break tracing::info!(added, "archived the last WAL from before a restore");
+                break tracing::info!(added, "archived the last WAL written before the restore");
             }
             Err(error) => lacks(&failed("")(error).why),
         }
@@ -158,11 +158,14 @@ fn tell_findings(
     failure: Option<String>,
 ) {
     let gap = match &found.gap {
-        Some(name) => Some(format!("the archive lacks {name}, so no later moment can be restored")),
-        None => found.lacks_backup.then(|| "the present data has no backup of its own".to_owned()),
+        Some(name) => Some(format!(
+            "the archive lacks {name}, so you cannot restore to any later point in time"
+        )),
+        None => found.lacks_backup.then(|| "the current data has no base backup yet".to_owned()),
     };
-    let remedy = failure
-        .map_or("the agent takes a backup".to_owned(), |why| format!("the backup failed: {why}"));
+    let remedy = failure.map_or("the agent is taking a new backup".to_owned(), |why| {
+        format!("the backup failed: {why}")
+    });
     for (kind, detail) in [
         (ConditionKind::ArchiveGap, gap.map(|gap| format!("{gap}; {remedy}"))),
         (ConditionKind::BackupDamaged, found.damage.clone()),
@@ -215,7 +218,8 @@ pub(crate) async fn report_new_timelines(
     }
     let Ok(Ok(found)) = timeout(SURVEY_WITHIN, engine.survey_archive()).await else {
         tracing::warn!(
-            "the archive has a later timeline and cannot be listed; continuing the switchover"
+            "the archive contains a later timeline, but listing the archive failed; continuing \
+             the switchover"
         );
         return;
     };
@@ -232,14 +236,15 @@ async fn close_gaps(
     let mut backoff = LOOK;
     while has_gap.wait_for(|has_gap| *has_gap).await.is_ok() {
         tracing::warn!(
-            "the archive does not lead from a backup to the present data; taking a backup"
+            "the current data cannot be restored from the backups and WAL in the archive; taking \
+             a new backup"
         );
         let error = engine.back_up().await.err().map(|error| failed("")(error).why);
         let pause = if let Some(error) = &error {
             tracing::warn!(error, "the backup failed; trying again");
             backoff
         } else {
-            tracing::info!("took a backup of the present data");
+            tracing::info!("took a backup of the current data");
             BACKUP_AGAIN
         };
         (*failure.lock(), backoff) = (error, (pause * 2).min(BACKUP_AGAIN));

@@ -43,7 +43,8 @@ pub async fn watch(
         };
         let stale = served.as_ref().filter(|it| it.is_stale).map(|it| {
             format!(
-                "PostgreSQL serves another certificate than {} has, also after a reload: its log says why",
+                "PostgreSQL is not using the TLS certificate in {}, even after a reload; see \
+                 PostgreSQL's log for the reason",
                 it.file.display()
             )
         });
@@ -58,7 +59,8 @@ pub async fn watch(
             tls.expiry_warnings().into_iter().chain(server).collect::<Vec<_>>()
         });
         let found = looked.await.unwrap_or_default();
-        let detail = (!found.is_empty()).then(|| format!("{}: renew it in time", found.join("; ")));
+        let detail =
+            (!found.is_empty()).then(|| format!("{}: renew the certificate", found.join("; ")));
         let _ = reports.send(Report::Condition(ConditionKind::CertificateExpires, detail));
         beat.pause(EVERY).await;
     }

@@ -107,7 +107,7 @@ impl Tools {
         let tell = |kind, detail| drop(self.reports.send(Report::Condition(kind, detail)));
         let progress = Mutex::new(Progress::of(name.as_str(), Instant::now()));
         tracing::info!("starting a clone of the whole database");
-        tell(ConditionKind::Copying, Some("the clone chooses its source".to_owned()));
+        tell(ConditionKind::Copying, Some("choosing a source for the clone".to_owned()));
         let mut clone = std::pin::pin!(self.clone_any((name, primary), &progress));
         let cloned = loop {
             match timeout(TELL, &mut clone).await {
@@ -122,13 +122,18 @@ impl Tools {
         let why =
             cloned.as_ref().err().map(|error| format!("the clone of {from} failed: {}", error.why));
         if let Some(why) = why.as_ref().filter(|_| is_refused) {
-            tracing::error!(why, "the data directory is not Regent's to replace; leaving it alone");
+            tracing::error!(
+                why,
+                "the clone would overwrite a data directory that Regent does not manage; leaving \
+                 the directory unchanged"
+            );
         }
         tell(ConditionKind::CopyFailed, why);
         if is_refused && self.wait_for_operator().await {
             tell(ConditionKind::CopyFailed, None);
         }
-        let generation = cloned?.ok_or(StepError { doing, why: "no source is left".to_owned() })?;
+        let generation = cloned?
+            .ok_or(StepError { doing, why: "no source is left to clone from".to_owned() })?;
         tracing::info!(%from, "cloned this instance");
         let now = self.engine.check().await.map_err(failed(doing))?;
         Ok(Done::Cloned(found(&now), generation.0))

@@ -386,28 +386,29 @@ impl<P: serde::de::DeserializeOwned> AgentConfig<P> {
     pub(crate) fn check_common(&self) -> Result<(), ConfigError> {
         let value = |field, problem: String, fix| Err(ConfigError::Value { field, problem, fix });
         if self.nodes.is_empty() {
-            return value("nodes", "there is none".into(), "name host:port of the coordinators");
+            return value("nodes", "it is empty".into(), "list the coordinators as host:port");
         }
         if !(20..=60_000).contains(&self.report_interval_ms) {
             let problem = format!("{} ms is out of range", self.report_interval_ms);
-            return value("report_interval_ms", problem, "200 is usual, 20 to 60000 possible");
+            return value("report_interval_ms", problem, "use 20 to 60000 (200 is typical)");
         }
         if self.fence_budget_ms < 250 {
-            let problem = format!("{} ms is too short to be sure", self.fence_budget_ms);
+            let problem =
+                format!("{} ms is too short to stop the server reliably", self.fence_budget_ms);
             return value("fence_budget_ms", problem, "use at least 250");
         }
         if let Err(invalid) = regent_rpc::convert::observe::check(self.http.told_on(1)) {
             let field =
                 if self.http.advertise.is_some() { "http.advertise" } else { "http.address" };
-            return value(field, invalid.problem, "use host:port, as routers reach it");
+            return value(field, invalid.problem, "use a host:port that routers can reach");
         }
         self.hooks.check()?;
         if self.volume_id.as_ref().is_some_and(|id| id.is_empty() || id.trim() != id) {
-            let problem = "it is empty, or has spaces around it".to_owned();
+            let problem = "the value is empty, or has leading or trailing spaces".to_owned();
             return value("volume_id", problem, "use the volume's id");
         }
         if self.fencer == FencerMode::Container && self.watchdog.is_some() {
-            let problem = "the agent cannot give one to a fencer in a container".to_owned();
+            let problem = "it cannot be used with a fencer in a container".to_owned();
             return Err(ConfigError::Value { field: "watchdog", problem, fix: "remove the table" });
         }
         self.watchdog.as_ref().map_or(Ok(()), Watchdog::check)
@@ -491,30 +492,32 @@ impl AgentConfig {
         let value = |field, problem: String, fix| Err(ConfigError::Value { field, problem, fix });
         self.check_common()?;
         if self.driver.is_some() || self.program.is_some() {
-            return value("postgres", "the file names two engines".into(), ONE_ENGINE);
+            return value("postgres", "two engines are configured".into(), ONE_ENGINE);
         }
         if self.postgres.max_senders < 10 {
             let problem = format!("{} is too few", self.postgres.max_senders);
-            return value("postgres.max_senders", problem, "20 is usual, use at least 10");
+            return value("postgres.max_senders", problem, "use at least 10 (20 is typical)");
         }
         if self.postgres.slot_keep_mib < 64 {
-            let problem = format!("{} MiB is less than a lag", self.postgres.slot_keep_mib);
-            return value("postgres.slot_keep_mib", problem, "16384 is usual, use at least 64");
+            let problem =
+                format!("{} MiB is too little for a standby", self.postgres.slot_keep_mib);
+            return value("postgres.slot_keep_mib", problem, "use at least 64 (16384 is typical)");
         }
         self.postgres.check()?;
         if let Some(Backup { program, .. }) = &self.backup
             && (!program.first().is_some_and(|path| path.starts_with('/'))
                 || program.iter().any(|word| word.contains(char::is_control)))
         {
-            let problem = "it does not begin with a whole path, or has a line break".to_owned();
+            let problem =
+                "the program's path is not absolute, or a word has a line break".to_owned();
             return value("backup.program", problem, "see docs/backups.md");
         }
         if let Some(ms @ ..60_000) = self.backup.as_ref().and_then(|it| it.every_ms) {
             return value("backup.every_ms", format!("{ms} ms is too short"), "use at least 60000");
         }
         if self.state_dir.starts_with(&self.postgres.data_dir) {
-            let problem = "it lies inside postgres.data_dir".to_owned();
-            return value("state_dir", problem, "a rewind would remove it: put it beside");
+            let problem = "the directory is inside postgres.data_dir".to_owned();
+            return value("state_dir", problem, "move it outside, or pg_rewind will remove it");
         }
         Ok(())
     }
@@ -527,21 +530,26 @@ impl PostgresConfig {
         if let Some(entry) = self.forbid_declared.iter().find(|it| !crate::host_rules::is_entry(it))
         {
             let fix = "write \"access\", \"privileged\", or a parameter's name, which may end in *";
-            return value("postgres.forbid_declared", format!("{entry:?} names no setting"), fix);
+            return value("postgres.forbid_declared", format!("{entry:?} is not valid"), fix);
         }
         if self.client_hba.iter().any(|rule| regent_core::spec::has_reference(rule)) {
-            let problem = "only a declaration can name a secret's file".to_owned();
+            let problem =
+                "references to secret files work only in the service's declaration".to_owned();
             return value("postgres.client_hba", problem, "write the secret itself here");
         }
         if self.port == 0 {
-            return value("postgres.port", "0 is no port".into(), "5432 is usual");
+            return value("postgres.port", "0 is not a valid port".into(), "5432 is typical");
         }
         if self.staging_port.is_some_and(|port| port == 0 || port == self.port) {
-            return value("postgres.staging_port", "it is 0, or port".into(), "5532 is usual");
+            return value(
+                "postgres.staging_port",
+                "it is 0 or equals postgres.port".into(),
+                "try 5532",
+            );
         }
         if self.max_senders > MAX_SENDERS {
             let problem = format!("{} is too many", self.max_senders);
-            return value("postgres.max_senders", problem, "20 is usual");
+            return value("postgres.max_senders", problem, "20 is typical");
         }
         for (field, mib) in [
             ("postgres.wal_keep_mib", self.wal_keep_mib),
@@ -557,25 +565,25 @@ impl PostgresConfig {
         if self.copy_max_mib_s == Some(0) {
             return copy(
                 "postgres.copy_max_mib_s",
-                "0 transfers nothing",
+                "a limit of 0 would transfer nothing",
                 "leave it out for no limit",
             );
         }
         if self.copy_stall_s < 10 {
             return copy(
                 "postgres.copy_stall_s",
-                "a checkpoint may take longer",
+                "the value is too low, because a checkpoint may take longer",
                 "use at least 10",
             );
         }
         let paths = self.tablespaces.iter().flat_map(|(there, here)| [there, here]);
         if paths.into_iter().any(|path| !path.is_absolute()) {
             let problem = "a path is not absolute";
-            return copy("postgres.tablespaces", problem, "name whole paths: there = here");
+            return copy("postgres.tablespaces", problem, "use absolute paths on both sides of =");
         }
         let command = self.restore_command.as_deref().unwrap_or_default();
         if command.contains(['\n', '\r', '\0']) {
-            let problem = "it has a line break".to_owned();
+            let problem = "the command contains a line break".to_owned();
             return value("postgres.restore_command", problem, "put the lines into a script");
         }
         Ok(())

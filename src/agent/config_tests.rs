@@ -97,8 +97,8 @@ fn a_variable_for_postgres_needs_a_plain_name() {
     let with = |line: &str| parse(|text| format!("{text}environment = {{ {line} }}\n"));
     assert!(with("AWS_REGION = 'eu-west-1'").is_ok());
     for (line, why) in [
-        ("'A=B' = 'c'".to_owned(), "cannot be a variable"),
-        (format!("A = '{}'", "x".repeat(9_000)), "more than 8192 bytes"),
+        ("'A=B' = 'c'".to_owned(), "is not a valid variable name"),
+        (format!("A = '{}'", "x".repeat(9_000)), "limit of 8192 bytes"),
     ] {
         let error = format!("{:?}", with(&line).unwrap_err());
         assert!(error.contains(why), "{error}");

@@ -13,8 +13,9 @@ use crate::steps::{SOON, Tools};
 /// nor rewinds nor replaces it.
 fn other_cluster(doing: &'static str, of: &InstanceName, found: u64, wanted: u64) -> StepError {
     let why = format!(
-        "the data directory is of database system {found}, {of} is of {wanted}: nothing of it is \
-         started or changed; move it away to have {of} cloned"
+        "the data directory is of database system {found}, but {of} has the system identifier \
+         {wanted}; the agent will not start or change it. Move it away so that the agent can \
+         clone {of}"
     );
     StepError { doing, why }
 }
@@ -32,10 +33,10 @@ impl Tools {
                 let absent: Vec<_> = absent.iter().map(|dir| dir.to_string_lossy()).collect();
                 tracing::error!(
                     absent = absent.join(", "),
-                    "directories of tablespaces cannot be created: create them for PostgreSQL's user"
+                    "cannot create tablespace directories; create them, owned by PostgreSQL's user"
                 );
             }
-            Err(error) => tracing::debug!(%error, "the tablespaces of the primary are not known"),
+            Err(error) => tracing::debug!(%error, "cannot list the primary's tablespaces"),
         }
     }
 
@@ -44,11 +45,11 @@ impl Tools {
         let ask = async {
             let source = self.source(name)?;
             let line = self.engine.source_line(&source, SOON).await;
-            let line = line.map_err(failed("asking the upstream"))?;
+            let line = line.map_err(failed("querying the upstream server"))?;
             if let Err(error) =
                 self.engine.restream(&self.upstream(name)?, &line, &self.guard).await
             {
-                tracing::warn!(%error, "cannot update how this standby gets its WAL");
+                tracing::warn!(%error, "cannot update this standby's replication settings");
             }
             Ok(())
         };
@@ -56,7 +57,7 @@ impl Tools {
             tracing::info!(
                 %error,
                 upstream = %name,
-                "the upstream does not answer as a primary; this standby waits"
+                "the upstream server is not responding as a primary; this standby is waiting for it"
             )
         };
         let is_primary = ask.await.inspect_err(tell).is_ok();
@@ -64,7 +65,7 @@ impl Tools {
     }
 
     pub(crate) async fn compare(&self, name: &InstanceName) -> Result<Done, StepError> {
-        let doing = "comparing histories";
+        let doing = "comparing timeline histories";
         let source = self.source(name)?;
         let line =
             self.engine.source_line(&source, self.for_login()).await.map_err(failed(doing))?;
@@ -74,7 +75,7 @@ impl Tools {
                 tracing::info!(count, "archived the remaining WAL segments of this former primary")
             }
             Ok(Err(error)) => {
-                tracing::warn!(%error, "this former primary cannot archive its last segments")
+                tracing::warn!(%error, "this former primary cannot archive its last WAL segments")
             }
             Err(_) => {
                 tracing::warn!("archiving this former primary's last WAL segments timed out")
@@ -87,7 +88,7 @@ impl Tools {
             if own.timeline > line.history.timeline {
                 return Err(StepError {
                     doing,
-                    why: format!("{name} is on an older timeline than this copy"),
+                    why: format!("{name} is on an older timeline than this instance"),
                 });
             }
             let from = Position { end: own.end, timeline: own.timeline, ..Position::default() };
@@ -99,7 +100,10 @@ impl Tools {
             Relation::Follows => false,
             Relation::Diverged => true,
             Relation::WalGone { from } => {
-                let why = format!("{name} has no WAL from {from} on any more: a clone is needed");
+                let why = format!(
+                    "{name} no longer has the WAL starting at {from}, so this instance must be \
+                     cloned again"
+                );
                 tracing::warn!(why, "this standby cannot catch up by streaming");
                 return Ok(Done::NeedsClone(why));
             }

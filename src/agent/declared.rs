@@ -40,7 +40,7 @@ impl Declared {
 /// # Errors
 /// Why no node could be asked, in words for operators.
 pub(crate) async fn ask(config: &AgentConfig, tls: Arc<Tls>) -> Result<Declared, String> {
-    let failed = |error: &dyn std::fmt::Display| format!("the nodes cannot be asked: {error}");
+    let failed = |error: &dyn std::fmt::Display| format!("cannot query the coordinators: {error}");
     let client = Client::new(&config.nodes, tls, ClientOptions::default())
         .map_err(|error| failed(&error))?;
     let read = Freshness::Linearizable;

@@ -27,7 +27,9 @@ pub(crate) async fn watch(
         let (was, delay) = (left, engine.waits_for_delay(LOOK).await);
         left = if delay { LOOKS } else { left.saturating_sub(1) };
         if delay || (was, left) == (1, 0) {
-            let detail = delay.then(|| "it replays late, as declared".to_owned());
+            let detail = delay.then(|| {
+                "this standby delays WAL replay on purpose, as its declaration specifies".to_owned()
+            });
             let _ = reports.send(Report::Condition(ConditionKind::ReplayDelayed, detail));
         }
     }

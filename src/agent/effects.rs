@@ -130,7 +130,10 @@ impl Agent {
         let (guard, reports) = (self.guard.clone(), self.reports.clone());
         regent_tasks::spawn(async move {
             if let Err(error) = guard.reload().await {
-                tracing::warn!(%error, "cannot tell PostgreSQL to reload; trying again");
+                tracing::warn!(
+                    %error,
+                    "cannot make PostgreSQL reload its configuration; trying again"
+                );
                 let _ = reports.send(Report::NotReloaded(id));
             }
         });
@@ -143,7 +146,7 @@ impl Agent {
                 tracing::warn!(
                     %error,
                     pid,
-                    "cannot disconnect a foreign WAL receiver; trying again"
+                    "cannot disconnect a WAL receiver that Regent does not manage; trying again"
                 );
             }
         });
@@ -155,7 +158,7 @@ impl Agent {
             let pid = guard.postmaster_pid().await;
             let kill = regent_tasks::spawn_blocking(move || guard.namespace().kill(pid?).ok());
             if !matches!(kill.await, Ok(Some(()))) {
-                tracing::warn!("the postmaster cannot be killed for the drill");
+                tracing::warn!("cannot kill the postmaster for the drill");
             }
         });
     }

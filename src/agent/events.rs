@@ -23,13 +23,13 @@ impl Agent {
                 Event::SessionOpened(id)
             }
             Heard::Attached(sender) => {
-                tracing::info!("attached to a coordinator");
+                tracing::info!("connected to a coordinator");
                 self.link.sender = Some(sender);
                 Event::Attached
             }
             Heard::Detached(why) => {
                 if self.link.sender.take().is_some() || self.link.detached_for != why {
-                    tracing::info!(why, "not attached to a coordinator");
+                    tracing::info!(why, "not connected to a coordinator");
                     self.link.detached_for = why;
                 }
                 Event::Detached
@@ -76,14 +76,19 @@ impl Agent {
                 let (rule, why) = (refused.rule, refused.why);
                 if self.link.refusals.is_worth_a_line(&why) {
                     let times = self.link.refusals.times;
-                    tracing::warn!(rule, why, times, "a node refused to register this agent");
+                    tracing::warn!(
+                        rule,
+                        why,
+                        times,
+                        "a coordinator refused to register this agent"
+                    );
                 }
                 let is_quarantined = rule == "instance_quarantined";
                 Event::HelloRefused { is_transient: refused.transient, is_quarantined }
             }
             Outcome::Refused(refused) => {
                 let (rule, why) = (refused.rule, refused.why);
-                tracing::warn!(rule, why, number, "a node refused the request");
+                tracing::warn!(rule, why, number, "a coordinator refused the request");
                 Event::AskRefused
             }
         }
@@ -98,7 +103,9 @@ impl Agent {
             News::Crashed { at } => Ok(Event::ServerCrashed { at }),
             // Only a new start of the agent can find out what became of the server (E2).
             News::Lost => {
-                tracing::error!("the fencer is gone, and PostgreSQL with it; the agent exits");
+                tracing::error!(
+                    "the fencer has exited, which also stops PostgreSQL; the agent is exiting"
+                );
                 Err(StartError::FencerGone)
             }
         }

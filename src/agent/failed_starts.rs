@@ -30,12 +30,13 @@ impl Tools {
             tracing::warn!(
                 last_fatal = reason,
                 log = %log.display(),
-                "PostgreSQL did not shut down in order: starting it again"
+                "PostgreSQL did not shut down cleanly; starting it again"
             );
             return;
         }
         let reason = reason.map(|reason| format!(" ({reason})")).unwrap_or_default();
-        let detail = format!("PostgreSQL ends at each start{reason}: read {}", log.display());
+        let detail =
+            format!("PostgreSQL ends at each start{reason}; see the log {}", log.display());
         drop(self.reports.send(Report::Condition(ConditionKind::StartsFail, Some(detail))));
     }
 }

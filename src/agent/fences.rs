@@ -58,7 +58,7 @@ impl Fences {
             if error.kind() != std::io::ErrorKind::NotFound {
                 tracing::warn!(
                     %error,
-                    "cannot read the record of the slowest fence; starting without it"
+                    "cannot read the saved duration of the slowest fencing; starting without it"
                 );
             }
             String::new()
@@ -78,7 +78,13 @@ impl Fences {
     pub fn took(&self, took: Duration, by: By, what: &str) {
         let budget = self.budget;
         if took > budget {
-            tracing::warn!(what, ?took, ?budget, %by, "a fence took longer than fence_budget_ms");
+            tracing::warn!(
+                what,
+                ?took,
+                ?budget,
+                %by,
+                "fencing (killing the server) took longer than fence_budget_ms"
+            );
         } else if took * TIMES > budget {
             let fix = "raise fence_budget_ms";
             tracing::warn!(
@@ -87,10 +93,15 @@ impl Fences {
                 ?budget,
                 %by,
                 fix,
-                "a fence took more than half of fence_budget_ms"
+                "fencing (killing the server) took more than half of fence_budget_ms"
             );
         } else {
-            tracing::info!(what, ?took, %by, "a fence finished within its budget");
+            tracing::info!(
+                what,
+                ?took,
+                %by,
+                "fencing (killing the server) finished within fence_budget_ms"
+            );
         }
         let mut slowest = self.slowest.lock();
         let before = *slowest;
@@ -112,8 +123,8 @@ impl Fences {
             if let Err(error) = regent_fencer::replace(&fences.dir, FILE, text.as_bytes()) {
                 tracing::warn!(
                     %error,
-                    "cannot save the record of the slowest fence; it is lost when the agent \
-                     restarts"
+                    "cannot save the duration of the slowest fencing; the value will be lost when \
+                     the agent restarts"
                 );
             }
         };

@@ -153,7 +153,12 @@ impl Frame {
             wake: Some(tokio::time::Instant::now()),
         };
         let (service, instance) = (&config.service, &config.instance);
-        tracing::info!(%service, %instance, version = regent_rpc::release::version(), "the agent runs");
+        tracing::info!(
+            %service,
+            %instance,
+            version = regent_rpc::release::version(),
+            "the agent has started"
+        );
         regent_rpc::notify::ready();
         agent.run(heard, self.news, self.done, stop.notified(), self.shutdown).await
     }

@@ -88,7 +88,8 @@ fn of(namespace: &Namespace, pid: i32) -> u32 {
         if matches!(copy, Err(Errno::PERM | Errno::NOSYS)) {
             REFUSED.call_once(|| {
                 tracing::warn!(
-                    "pidfd_getfd is refused; clients of killed processes wait until these exit"
+                    "the kernel refuses pidfd_getfd, so clients of killed PostgreSQL processes \
+                     stay connected until those processes exit"
                 );
             });
         }

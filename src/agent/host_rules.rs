@@ -12,7 +12,7 @@ use crate::config::PostgresConfig;
 const ACCESS: &str = "access";
 /// The entry for each parameter that [`is_privileged`] names.
 const PRIVILEGED: &str = "privileged";
-const FORBIDDEN: &str = "postgres.forbid_declared in the agent's file forbids it";
+const FORBIDDEN: &str = "forbidden by postgres.forbid_declared in the agent's configuration file";
 /// A shorter text would be found in ordinary words.
 const MIN_SCRUBBED_BYTES: usize = 3;
 

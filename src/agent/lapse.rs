@@ -21,25 +21,27 @@ impl Lapse {
         let kernel = self.status.lock().kernel;
         let until_us = kernel.and_then(|kernel| kernel.until_us);
         if until_us.is_some_and(|us| us <= regent_fencer::clock::now().boottime_us) {
-            let why = "neither agent nor fencer got CPU time before the deadline";
+            let why = "neither the agent nor the fencer got CPU time before the deadline";
             tracing::error!(
                 why,
-                "the kernel's deadline passed; the kernel killed the fencer and PostgreSQL"
+                "the fencer's deadline passed, so the kernel killed the fencer and PostgreSQL"
             );
         }
     }
 
     pub fn measure(&self, receipt: &Receipt) {
         let (since, what) = match receipt.reason {
-            Reason::Stop(_) => (receipt.killed_at, "an order"),
+            Reason::Stop(_) => (receipt.killed_at, "the agent's request"),
             // A fencer that gets no time notices late.
             Reason::Deadline => {
                 let until = self.status.lock().lease.until;
                 let until = until.filter(|until| until.is_before(receipt.killed_at));
-                (until.unwrap_or(receipt.killed_at), "its deadline")
+                (until.unwrap_or(receipt.killed_at), "the fencer's deadline")
             }
-            Reason::PostmasterExit => (receipt.killed_at, "the end of the first process"),
-            Reason::NamespaceKilled => (receipt.killed_at, "the agent, as the fencer was silent"),
+            Reason::PostmasterExit => (receipt.killed_at, "the exit of the server's main process"),
+            Reason::NamespaceKilled => {
+                (receipt.killed_at, "the agent, because the fencer did not answer")
+            }
         };
         let took = Duration::from_micros(receipt.ended_at.since(since).0);
         if receipt.started_at.is_some() {

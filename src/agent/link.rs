@@ -110,7 +110,7 @@ pub async fn run(
         let (mut refused, began) = (false, tokio::time::Instant::now());
         let ended = tokio::select! {
             ended = attach(&client, &speaker, open, *ttl, &heard) => ended,
-            Ok(()) = cuts.changed() => Err("a drill cuts the agent off".to_owned().into()),
+            Ok(()) = cuts.changed() => Err("a drill has disconnected the agent".to_owned().into()),
         };
         if let Err(broke) = ended {
             refused = broke.refused;
@@ -165,7 +165,8 @@ async fn policy(client: &Client, speaker: &Speaker) -> Result<Policy, String> {
     // Earlier releases let PostgreSQL run under "exec".
     if declared != own && (declared, own) != (Engine::Exec, Engine::Postgres) {
         return Err(format!(
-            "the service is declared with engine = \"{declared}\", and agent.toml needs \"{own}\""
+            "the service is declared with engine = \"{declared}\", but agent.toml is written for \
+             \"{own}\""
         ));
     }
     Ok(spec.policy)
@@ -237,7 +238,7 @@ async fn attach(
                         };
                         let told = heard.send(Heard::Answer(number, outcome)).await;
                         if let Some(transient) = refused {
-                            let why = "the node did not accept this start".to_owned();
+                            let why = "the coordinator refused to register this agent".to_owned();
                             return Err(Broke { why, refused: !transient });
                         }
                         told
@@ -248,7 +249,7 @@ async fn attach(
                     Ok(Some(FromCoordinator::Check(check))) => heard.send(Heard::Check(check)).await,
                     Ok(Some(FromCoordinator::Keys(id))) => heard.send(Heard::Keys(id)).await,
                     Ok(Some(FromCoordinator::Call)) => heard.send(Heard::Call).await,
-                    Ok(None) => return Err("the node ended the stream".to_owned().into()),
+                    Ok(None) => return Err("the coordinator ended the stream".to_owned().into()),
                     Err(error) => return Err(error.into()),
                 };
                 if told.is_err() {

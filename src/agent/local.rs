@@ -19,9 +19,9 @@ pub fn found(found: &Discovery) -> Found {
         Discovery::Quarantined { interrupted } => {
             Found::Broken(format!("{interrupted} was interrupted"))
         }
-        Discovery::Foreign { found, wanted } => {
-            Found::Broken(format!("the data directory is of cluster {found}, and not of {wanted}"))
-        }
+        Discovery::Foreign { found, wanted } => Found::Broken(format!(
+            "the data directory has the system identifier {found} instead of {wanted}"
+        )),
         Discovery::Unsafe { why } => Found::Broken(why.clone()),
     }
 }

@@ -78,14 +78,14 @@ fn pressure() -> Option<String> {
         let percent = text.split_once("avg10=")?.1.split('.').next()?.parse::<u32>().ok()?;
         Some((percent, name))
     };
-    let all = [("cpu", "a processor"), ("io", "a disk"), ("memory", "memory")];
+    let all = [("cpu", "the CPU"), ("io", "disk I/O"), ("memory", "memory")];
     let Some((percent, name)) = all.into_iter().filter_map(share).max() else {
         // The kernel does not record pressure.
         let text = std::fs::read_to_string("/proc/loadavg").ok()?;
         let load = text.split('.').next()?.parse::<usize>().ok()?;
         let count = std::thread::available_parallelism().ok()?.get();
         return (load > count)
-            .then(|| format!("the host has a load of {load} on {count} processors"));
+            .then(|| format!("the host has a load average of {load} on {count} CPUs"));
     };
     (percent >= 20).then(|| format!("processes wait for {name} {percent} % of the time"))
 }
@@ -116,7 +116,11 @@ impl Prober {
             }
             let works = pulse.works();
             if begun.elapsed() >= WITHIN {
-                self.missing(NoLogin { why: "no login yet".to_owned(), works, tried: WITHIN });
+                self.missing(NoLogin {
+                    why: "the agent's login has not completed yet".to_owned(),
+                    works,
+                    tried: WITHIN,
+                });
             }
             if begun.elapsed() >= SLOW && self.slow.is_none_or(|at| at.elapsed() >= SLOW) {
                 self.explain(begun.elapsed());
@@ -137,7 +141,7 @@ impl Prober {
             let own = engine.why_logins_wait(SLOW).await.unwrap_or_default();
             let causes: Vec<_> = own.into_iter().chain(pressure()).collect();
             let cause = match causes.is_empty() {
-                true => "neither PostgreSQL nor the kernel names a cause".to_owned(),
+                true => "neither PostgreSQL nor the kernel shows a cause".to_owned(),
                 false => causes.join("; "),
             };
             let detail = format!("a login takes more than {} ms: {cause}", waited.as_millis());
@@ -217,7 +221,8 @@ pub async fn probe(
                 if !was_scarce {
                     tracing::error!(
                         %error,
-                        "cannot connect to PostgreSQL: this host lacks files or memory"
+                        "cannot connect to PostgreSQL: this host is out of file descriptors or \
+                         memory"
                     );
                 }
             }

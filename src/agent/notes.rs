@@ -130,11 +130,12 @@ impl Writer {
     }
 
     fn write(&mut self, record: Vec<u8>, within: Duration) -> io::Result<()> {
-        let late = || io::Error::new(ErrorKind::TimedOut, "its disk does not finish a write");
+        let late =
+            || io::Error::new(ErrorKind::TimedOut, "a write to its disk has not finished in time");
         if self.is_busy() {
             return Err(late());
         }
-        let gone = || io::Error::other("the thread that writes it is gone");
+        let gone = || io::Error::other("the thread that writes the file has exited");
         self.records.send(record).map_err(|_| gone())?;
         let written = self.written.lock().recv_timeout(within);
         match written {

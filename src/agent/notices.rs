@@ -7,21 +7,24 @@ use regent_core::role::condition::ConditionKind;
 
 pub(crate) fn log(notice: Notice) {
     match notice {
-        Notice::Directed(directive) => tracing::info!(%directive, "directive received"),
+        Notice::Directed(directive) => tracing::info!(
+            %directive,
+            "received an order from the coordinators"
+        ),
         Notice::StaleDirective { have, got } => {
             let [have, got] =
-                [have, got].map(|it| format!("(epoch {}, directive {})", it.epoch, it.revision));
+                [have, got].map(|it| format!("(epoch {}, order {})", it.epoch, it.revision));
             tracing::warn!(
                 %have,
                 %got,
-                "refused a directive below the highest seen, because it is stale"
+                "refused an outdated order, because the agent has already seen a newer one"
             );
         }
         Notice::StaleCutoverOrder => {
-            tracing::debug!("refused a stale order of a restore or upgrade")
+            tracing::debug!("refused an outdated order for a restore or upgrade")
         }
         Notice::NotStored { error, so } => {
-            tracing::error!(error, "cannot write the agent's state file (notebook); {so}");
+            tracing::error!(error, "cannot write the agent's state file (`notebook`); {so}");
         }
         Notice::MakesRoom => {
             tracing::warn!("another instance is about to become primary; killing the server");
@@ -29,38 +32,42 @@ pub(crate) fn log(notice: Notice) {
         Notice::Latched(why) => {
             tracing::info!(
                 why,
-                "standby acknowledgements no longer extend this primary's right to write, until \
-                 the nodes confirm its lease"
+                "this primary can no longer rely on its standbys' acknowledgements to keep \
+                 accepting writes; the coordinators must confirm its lease first"
             );
         }
         Notice::Paused(pause) => {
             tracing::info!(
                 %pause,
-                "the service is paused; the primary keeps running without its agent or the coordinators"
+                "the service is paused; the primary will keep running even without its agent or \
+                 the coordinators"
             );
         }
         Notice::Grace => tracing::warn!(
             seconds = AGENT_GRACE_MS / 1_000,
-            "the primary's agent stops; the fencer kills the server unless the agent is back in time"
+            "the primary's agent is stopping; the fencer will kill the server unless the agent \
+             restarts within the grace period"
         ),
         Notice::ContinuesFromRecord => {
-            tracing::info!("using the stored policy of this primary until a coordinator answers");
+            tracing::info!(
+                "using this primary's locally stored policy until a coordinator answers"
+            );
         }
         Notice::Drilled(Fault::Kill) => {
-            tracing::warn!(fault = "kill", "a drill orders a fault; killing the postmaster");
+            tracing::warn!(fault = "kill", "a drill injects a fault; killing the postmaster");
         }
         Notice::Drilled(Fault::CutReplication { seconds }) => {
             tracing::warn!(
                 fault = "cut_replication",
                 seconds,
-                "a drill orders a fault; disconnecting from the primary"
+                "a drill injects a fault; disconnecting from the primary"
             );
         }
         Notice::Drilled(Fault::Cut { seconds }) => {
             tracing::warn!(
                 fault = "cut",
                 seconds,
-                "a drill orders a fault; disconnecting from the nodes"
+                "a drill injects a fault; disconnecting from the coordinators"
             );
         }
         Notice::StepChosen(step) => regent_faults::reach("before", &step),
@@ -76,7 +83,10 @@ pub(crate) fn log(notice: Notice) {
             tracing::warn!(step = %step.name(), %error, "{step}: failed");
         }
         Notice::StepAborted(step) => {
-            tracing::info!(step = %step.name(), "{step}: aborted for a new instruction or a stop");
+            tracing::info!(
+                step = %step.name(),
+                "{step}: aborted, because a new order arrived or the agent is stopping"
+            );
         }
         Notice::ServerEnded(ServerEnd {
             is_proven: proven,
@@ -89,7 +99,7 @@ pub(crate) fn log(notice: Notice) {
         Notice::Condition(kind, why) => log_condition(kind, why),
         Notice::NamesChanged(found) => tracing::warn!(
             found,
-            "synchronous_standby_names was changed outside Regent; the committed value is put back"
+            "synchronous_standby_names was changed outside Regent; restoring Regent's value"
         ),
         Notice::CommitsLowered => {
             tracing::warn!(
@@ -98,8 +108,8 @@ pub(crate) fn log(notice: Notice) {
         }
         Notice::WitnessesLate(witnesses) => tracing::warn!(
             witnesses,
-            "no node renews the lease, and witnesses have not flushed the recent WAL; \
-            the primary stops unless they catch up"
+            "no coordinator is renewing the lease, and witness standbys have not flushed the \
+             recent WAL; the primary will stop unless they catch up"
         ),
         Notice::SessionsUnseen(why) => {
             tracing::warn!(why, "cannot reliably detect sessions that lower synchronous_commit");
@@ -113,13 +123,17 @@ pub(crate) fn log(notice: Notice) {
 /// A clone and a declared delay are ordinary work, so they are no warnings.
 fn log_condition(condition: ConditionKind, why: Option<String>) {
     match (condition, why) {
-        (_, None) => tracing::info!(%condition, "a condition of the instance has cleared"),
+        (_, None) => tracing::info!(%condition, "a problem of this instance has cleared"),
         (ConditionKind::Copying, Some(why)) => {
             tracing::info!(%condition, why, "a clone is in progress");
         }
         (ConditionKind::ReplayDelayed, Some(why)) => {
-            tracing::info!(%condition, why, "the standby delays its replay as declared");
+            tracing::info!(
+                %condition,
+                why,
+                "this standby delays WAL replay on purpose, as its declaration specifies"
+            );
         }
-        (_, Some(why)) => tracing::warn!(%condition, why, "the instance is impaired"),
+        (_, Some(why)) => tracing::warn!(%condition, why, "this instance has a problem"),
     }
 }

@@ -77,7 +77,10 @@ async fn probe(
         } else if now.is_settled
             && let Err(error) = engine.end_copy(&guard).await
         {
-            tracing::warn!(%error, "cannot change to Regent's own roles; trying again");
+            tracing::warn!(
+                %error,
+                "cannot switch to Regent's own database roles after the takeover; trying again"
+            );
         }
         let pause = match (now.begun, now.is_settled) {
             _ if now.hosts.is_empty() && !engine.is_copy() => Duration::from_secs(3_600),
@@ -109,7 +112,10 @@ async fn read_ends(
     while ends.changed().await.is_ok() {
         let Some(end) = *ends.borrow_and_update() else { continue };
         let is_shut_down = engine.ends_with_shutdown(end).await.unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot read the last WAL record; the takeover will show a loss");
+            tracing::warn!(
+                %error,
+                "cannot read the last WAL record, so the takeover will report possible data loss"
+            );
             false
         });
         let _ = reports.send(Report::LastRecord(end, is_shut_down));

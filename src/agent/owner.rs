@@ -42,7 +42,7 @@ pub(crate) fn record(host: &Host) {
         return;
     }
     if let Err(error) = Atomic::PRIVATE.replace(&path, text.as_bytes()) {
-        tracing::warn!(%error, "cannot record the owner of state_dir");
+        tracing::warn!(%error, "cannot record which instance owns state_dir");
     }
 }
 

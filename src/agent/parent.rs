@@ -135,12 +135,13 @@ impl Parent {
             };
             if status.exit_status() != Some(0) {
                 tracing::error!(
-                    "the new program or configuration fails its check; the agent stays"
+                    "the new agent binary or configuration failed its check; the current agent \
+                     keeps running"
                 );
                 child.check_at = Instant::now() + CHECK_AGAIN;
             } else if !is_leaving && judged == self.inputs() {
                 tracing::info!(
-                    "the program or the configuration has changed; restarting the agent"
+                    "the agent binary or its configuration has changed; restarting the agent"
                 );
                 child.is_replaced = kill_process(child.pid, Signal::TERM).is_ok();
             }
@@ -159,7 +160,10 @@ impl Parent {
         match self.spawn(&["--check"]) {
             Ok(pid) => child.check = Some((pid, inputs)),
             Err(error) => {
-                tracing::error!(%error, "cannot run the new program; the agent stays");
+                tracing::error!(
+                    %error,
+                    "cannot run the new agent binary; the current agent keeps running"
+                );
                 child.check_at = Instant::now() + CHECK_AGAIN;
             }
         }

@@ -48,10 +48,10 @@ pub(crate) fn attach(options: &GuardOptions, silence: &Silence) -> Result<Fencer
     };
     // Deadlines are absolute, and a time namespace could shift them.
     if !(asked.boottime_us..=clock::now().boottime_us).contains(&answered.boottime_us) {
-        return Err(ClientError::Strange("its container has another clock".to_owned()).into());
+        return Err(ClientError::Strange("its container uses a different clock".to_owned()).into());
     }
     if let Some(container) = fencer.container() {
-        let step = "/proc of the fencer's container";
+        let step = "cannot read /proc of the fencer's container";
         let proc = container.proc().map_err(|source| ClientError::Step { step, source })?;
         regent_engine::procfs::use_container(proc);
     }

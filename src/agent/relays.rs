@@ -49,7 +49,11 @@ pub async fn keep_slots(
             let Err(error) = engine.advance_slot(standby.as_str(), &source).await else { continue };
             if !said.contains(&standby) {
                 let problem = chain("slot", &error);
-                tracing::warn!(%standby, problem, "cannot advance the slot of a standby; keeping its WAL");
+                tracing::warn!(
+                    %standby,
+                    problem,
+                    "cannot advance a standby's replication slot; the slot keeps retaining WAL"
+                );
             }
             failing.push(standby);
         }

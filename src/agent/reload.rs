@@ -31,7 +31,9 @@ async fn await_handler(pid: i32) -> io::Result<()> {
     let deadline = tokio::time::Instant::now() + HANDLER_WITHIN;
     while has_handler(pid) == Some(false) {
         if tokio::time::Instant::now() >= deadline {
-            return Err(io::Error::other("PostgreSQL is starting, and handles no signal yet"));
+            return Err(io::Error::other(
+                "PostgreSQL is still starting and cannot handle signals yet",
+            ));
         }
         tokio::time::sleep(LOOK_AGAIN).await;
     }

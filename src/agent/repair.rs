@@ -59,7 +59,7 @@ pub async fn admit(config: &AgentConfig, role: &str) -> Result<(), String> {
         }
     }
     take(request).await;
-    Err("the agent does not answer: it does not run, or is of an earlier release".to_owned())
+    Err("the agent does not answer: it is not running, or it runs an older release".to_owned())
 }
 
 /// Answers requests while the agent runs, and ends an admission when the primary opens or loses its role.
@@ -94,12 +94,18 @@ pub(crate) async fn serve(
                 until = Some(Instant::now() + LASTS);
                 engine.admit(Some(&role), &guard).await.map_err(|error| failed("")(error).why)
             }
-            (false, true) => Err("this primary is open: log in as usual".to_owned()),
-            (false, false) => Err(format!("this instance is no primary: it is {run}")),
+            (false, true) => {
+                Err("this primary already accepts clients: log in as usual".to_owned())
+            }
+            (false, false) => Err(format!("this instance is not a primary: it is {run}")),
         };
         if outcome.is_ok() {
             // The leader makes an audit record of the condition. Without nodes, this line is the only record.
-            tracing::warn!(role, "an operator has admitted a superuser to the closed primary");
+            tracing::warn!(
+                role,
+                "an operator has allowed a superuser to log in while the primary is closed to \
+                 clients"
+            );
             tell(Some(format!("{role} may log in on this host, although the primary is closed")));
         }
         let (path, text) = (state_dir.join(ANSWER), outcome.err().unwrap_or_default());

@@ -72,7 +72,11 @@ async fn look(engine: &dyn Database, watch: &mut Watch) -> Result<(), ChangeErro
     }
     if let Some(detail) = watch.gave_up(&gone, space, now()) {
         let slots = gone.iter().map(|it| it.name.as_str()).collect::<Vec<_>>().join(", ");
-        tracing::warn!(slots, detail, "the disk is nearly full; gave up unused replication slots");
+        tracing::warn!(
+            slots,
+            detail,
+            "the disk is nearly full; gave up unused replication slots to free their WAL"
+        );
         // Only a checkpoint removes the WAL.
         if space.free >= CHECKPOINT_NEEDS_BYTES {
             match engine.checkpoint(CHECKPOINT).await {

@@ -96,8 +96,8 @@ async fn tell<Call: Future<Output = Result<(), String>>>(
         let outcome = call(writes).await;
         match &outcome {
             _ if before.as_ref() == Some(&outcome) => {}
-            Ok(()) => tracing::info!(writes, "the role hook has run"),
-            Err(why) => tracing::error!(writes, %why, "the role hook failed, and is tried again"),
+            Ok(()) => tracing::info!(writes, "ran the role hook"),
+            Err(why) => tracing::error!(writes, %why, "the role hook failed; trying again"),
         }
         let pause = if outcome.is_ok() { repeat } else { Some(RETRY_AFTER) };
         let Some(pause) = pause else { return };

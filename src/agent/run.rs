@@ -115,7 +115,7 @@ impl Agent {
             let is_idle = self.step.as_ref().is_none_or(|it| it.is_finished());
             // A new start would forget a SIGTERM.
             if is_idle && !is_stopping && self.replaces_fencer() {
-                tracing::info!("the fencer is outdated; starting the agent again to replace it");
+                tracing::info!("the fencer is outdated; restarting the agent to replace it");
                 return Err(StartError::FencerOutdated);
             }
             if let Some(news) =
@@ -195,7 +195,7 @@ impl Agent {
         match stop.await {
             Ok(()) => tracing::info!("the server and the fencer have stopped"),
             Err(error) => {
-                tracing::warn!(%error, "the server or the fencer has not stopped in order")
+                tracing::warn!(%error, "the server or the fencer did not stop cleanly")
             }
         }
     }

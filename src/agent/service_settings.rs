@@ -41,7 +41,7 @@ pub async fn keep(
             let access = prepared.settings.as_ref().and_then(|it| it.access.clone());
             let of_server = match prepared.settings {
                 Some(settings) => declare(engine.as_ref(), &guard, settings).await,
-                None => Some("the earlier settings stay in force".to_owned()),
+                None => Some("the previous settings remain in effect".to_owned()),
             };
             is_written.send_replace(true);
             let is_taken = of_server.is_none();
@@ -106,7 +106,7 @@ async fn declare(
             let all = refused.iter().map(|(name, why)| format!("postgresql.{name}: {why}"));
             Some(format!("PostgreSQL refuses {}", all.collect::<Vec<_>>().join("; ")))
         }
-        Err(error) => Some(format!("the declared settings cannot be put in force: {error}")),
+        Err(error) => Some(format!("cannot apply the declared settings: {error}")),
     }
 }
 
@@ -117,7 +117,7 @@ fn overridden_text(found: &[(String, String)]) -> Option<String> {
         [] => None,
         [one] => Some(one.clone()),
         all => Some(format!(
-            "{} (`regent agent --check` has each reason): {}",
+            "{} (`regent agent --check` shows all reasons): {}",
             names.join(", "),
             all.join("; ")
         )),
@@ -127,7 +127,7 @@ fn overridden_text(found: &[(String, String)]) -> Option<String> {
 /// What waits for a restart, in a sentence.
 pub fn pending_text(pending: &[Pending]) -> Option<String> {
     let all: Vec<String> = pending.iter().map(Pending::to_string).collect();
-    (!all.is_empty()).then(|| format!("{}: use `regent restart`", all.join("; ")))
+    (!all.is_empty()).then(|| format!("{}: run `regent restart` to apply", all.join("; ")))
 }
 
 /// Judges settings by the host's rules and by PostgreSQL, and answers.
@@ -156,6 +156,8 @@ pub async fn answer(
         },
     };
     if sender.checked(answer).is_err() {
-        tracing::debug!("the stream broke before the settings were checked");
+        tracing::debug!(
+            "the connection to the coordinator was lost before the settings were checked"
+        );
     }
 }

@@ -88,9 +88,10 @@ pub async fn watch(
 fn conditions(replay: &Replay, review: &Review) -> [(ConditionKind, Option<String>); 6] {
     let paused = match replay {
         Replay::GoesOn => None,
-        Replay::Paused => Some("replay was paused by hand (pg_wal_replay_pause)".to_owned()),
+        Replay::Paused => Some("WAL replay was paused manually (pg_wal_replay_pause)".to_owned()),
         Replay::TooLow(low) => Some(format!(
-            "replay needs a restart with higher settings, which comes in its turn: {}",
+            "WAL replay needs higher settings, so this standby is waiting for its turn to \
+             restart: {}",
             demands_text(low)
         )),
     };
@@ -101,8 +102,9 @@ fn conditions(replay: &Replay, review: &Review) -> [(ConditionKind, Option<Strin
     let low = (!low.is_empty()).then(|| {
         let low = demands_text(low);
         format!(
-            "{low}: started as a standby it gets that; raise it here (senders by postgres.max_senders), \
-             unless you are lowering it on all instances"
+            "{low}: Regent uses the higher value when it starts this instance as a standby; raise \
+             it here too (for WAL senders, postgres.max_senders), unless you are lowering it on \
+             all instances"
         )
     });
     let joined = |all: &[String]| (!all.is_empty()).then(|| all.join("; "));
@@ -126,7 +128,11 @@ impl Tools {
             Err(error @ (SqlError::Connect(_) | SqlError::NoPassword(_)))
                 if !self.input.needs_upstream =>
             {
-                tracing::warn!(%error, "cannot log in at the primary; restarting by the permit alone");
+                tracing::warn!(
+                    %error,
+                    "cannot log in to the primary to take the restart lock; restarting anyway, \
+                     because the coordinators gave permission to stop"
+                );
                 Box::new(())
             }
             // An outside primary has no lock for Regent.
@@ -159,8 +165,8 @@ impl Tools {
             Err(error @ ChangeError::SettingsTooLow(_)) => {
                 tracing::warn!(
                     %error,
-                    "replay needs the primary's higher settings; killing PostgreSQL to start it \
-                     again with them"
+                    "WAL replay needs the primary's higher settings; killing PostgreSQL to \
+                     restart it with them"
                 );
                 self.kill().await
             }

@@ -129,7 +129,7 @@ pub async fn copy(
             let Some(upstream) = upstream else { return String::new() };
             match engine.copy_logical_slots(&upstream, COPY).await {
                 Ok(_) => String::new(),
-                Err(error) => chain("copies of logical slots", &error),
+                Err(error) => chain("synchronizing logical slots", &error),
             }
         };
         // What is under way for an upstream of before is given up.
@@ -158,11 +158,11 @@ pub async fn copy(
 /// What this server needs by itself.
 async fn own(engine: &dyn Database, now: &Wanted, problems: &mut Vec<String>) {
     if let Err(error) = engine.stay_connected(WITHIN).await {
-        problems.push(chain("a session that is kept open", &error));
+        problems.push(chain("opening the agent's persistent session", &error));
     }
     let Some(others) = &now.others else { return };
     if let Err(error) = engine.ensure_slots(others, WITHIN).await {
-        problems.push(chain("replication slots", &error));
+        problems.push(chain("maintaining replication slots", &error));
     }
 }
 
@@ -189,11 +189,11 @@ impl Asks {
             self.problem = match engine.hand_over_slots(upstream, WITHIN).await {
                 Ok(left) if left.is_empty() => None,
                 Ok(left) => Some(format!(
-                    "the slots {} keep WAL on this standby, and the primary does not have them at \
-                     their position: drop those that nobody needs",
+                    "the replication slots {} retain WAL on this standby, and the primary does \
+                     not have them at the same LSN: drop the ones that are no longer needed",
                     left.join(", ")
                 )),
-                Err(error) => Some(chain("handing slots over", &error)),
+                Err(error) => Some(chain("moving replication slots to the primary", &error)),
             };
             self.defect = match now.streams {
                 true => None,

@@ -353,6 +353,6 @@ async fn adopt(known: &mut Local, guard: &Guard, book: &Notebook, engine: &dyn E
     }
     tracing::info!(
         led = %book.led,
-        "PostgreSQL already runs under the fencer; the agent supervises it again"
+        "PostgreSQL is already running under the fencer; the agent resumes supervising it"
     );
 }

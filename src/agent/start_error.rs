@@ -23,18 +23,22 @@ pub enum StartError {
     #[error("{0}")]
     Engine(String),
     /// The fencer ended, and what it guarded with it: start the agent again.
-    #[error("the fencer is gone; a new start of the agent finds out what became of PostgreSQL")]
+    #[error(
+        "the fencer has exited; when the agent restarts, it will check what happened to PostgreSQL"
+    )]
     FencerGone,
     /// A cutover has replaced the data directory. The caller starts the agent again at once.
-    #[error("a cutover has replaced the data directory; a new start of the agent takes it up")]
+    #[error(
+        "a restore or upgrade has replaced the data directory; the agent must restart to use it"
+    )]
     DataReplaced,
     /// A restart has stopped the server under an outdated fencer. The caller starts the agent again at once.
-    #[error("the fencer is outdated; a new start of the agent replaces it")]
+    #[error("the fencer is outdated; the agent replaces it when it restarts")]
     FencerOutdated,
     /// A server that Regent did not start. The agent does nothing to the directory while it runs.
     #[error(
-        "a PostgreSQL that Regent did not start runs here, as process {pid}: `regent agent adopt` \
-         takes it over"
+        "PostgreSQL is already running here as process {pid}, and Regent did not start it: run \
+         `regent agent adopt` to let Regent manage it"
     )]
     Foreign {
         /// Its first process.

@@ -267,7 +267,7 @@ impl StatusFile {
                 // Its end is heard of, too, when it could not begin.
                 let begun = THREADS.run(work);
                 if let (Ok(()), Ok(Err(error))) = (begun, written.await) {
-                    tracing::debug!(%error, "status.json was not written");
+                    tracing::debug!(%error, "cannot write status.json");
                 }
             }
         });

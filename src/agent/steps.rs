@@ -108,15 +108,16 @@ impl Guard {
     /// The fencer feeds its watchdog until the timeout before the deadline, so a lease that is not
     /// longer than that would end in a reset of a machine that is well.
     pub(crate) fn fits(&self, doing: &'static str, arm: Option<Arm>) -> Result<Arm, StepError> {
-        let arm = arm.ok_or(StepError { doing, why: "there is no deadline".to_owned() })?;
+        let arm =
+            arm.ok_or(StepError { doing, why: "no deadline is set for the fencer".to_owned() })?;
         let Some(watchdog) = self.watchdog() else { return Ok(arm) };
         let left_us = arm.until.since(regent_fencer::clock::now()).0;
         if left_us > watchdog.timeout_ms.saturating_mul(1_000) {
             return Ok(arm);
         }
         let why = format!(
-            "the watchdog's timeout of {} ms does not fit into the lease, of which {} ms are left: \
-             lower it, or raise policy.ttl_ms",
+            "the watchdog's timeout of {} ms is not shorter than the {} ms left of the lease: \
+             lower the timeout, or raise policy.ttl_ms",
             watchdog.timeout_ms,
             left_us / 1_000
         );
@@ -131,7 +132,7 @@ impl ServerProcess for Guard {
     }
 
     async fn children(&self) -> std::io::Result<Vec<regent_engine::Child>> {
-        let unknown = || std::io::Error::other("the first process of the server is not known");
+        let unknown = || std::io::Error::other("the server's main process is unknown");
         let pid = self.postmaster_pid().await.ok_or_else(unknown)?;
         regent_tasks::spawn_blocking(move || crate::children::of(pid)).await?
     }
@@ -220,8 +221,11 @@ impl Tools {
             | Step::ReportCovered(_)
             | Step::ReportHistory(..)
             | Step::ReportPromoted(_) => Err(StepError {
-                doing: "beginning a step",
-                why: format!("the machine does {} itself", step.name()),
+                doing: "starting a step",
+                why: format!(
+                    "internal error: the agent's state machine should have handled {} itself",
+                    step.name()
+                ),
             }),
         }
     }
@@ -255,13 +259,14 @@ impl Tools {
     /// Without standbys an orderly stop could wait for them. After a checkpoint the next start is short.
     async fn withdraw(&self) -> Result<Done, StepError> {
         tracing::warn!(
-            "this primary is cut off and may serve no client; killing PostgreSQL so that clients \
-             go on to the next host. It starts again with its lease, or follows the new primary"
+            "this primary is cut off and must not serve clients; killing PostgreSQL so that \
+             clients try the next host. It will restart when its lease is renewed, or follow the \
+             new primary"
         );
         if let Err(error) = self.engine.checkpoint(BEFORE_THE_END).await {
             tracing::info!(
                 %error,
-                "the checkpoint before the kill failed; the next start takes longer"
+                "the checkpoint before killing PostgreSQL failed; the next start will take longer"
             );
         }
         self.kill().await
@@ -308,7 +313,10 @@ impl Tools {
     }
 
     async fn close_on_disk(&self) -> Result<Done, StepError> {
-        self.engine.close_on_disk().await.map_err(failed("closing on disk"))?;
+        self.engine
+            .close_on_disk()
+            .await
+            .map_err(failed("writing the configuration that refuses clients"))?;
         Ok(Done::ClosedOnDisk)
     }
 
@@ -343,14 +351,14 @@ impl Tools {
     }
 
     pub(crate) fn address(&self, name: &InstanceName) -> Result<(String, u16), StepError> {
-        let doing = "finding the upstream";
+        let doing = "finding the upstream server";
         let declared = self.declared.iter().find(|one| one.name == *name);
         let outside = self.sources.iter().find(|(_, it)| it == name).map(|(address, _)| address);
         let address = declared.map(|one| &one.address).or(outside).map_or("", String::as_str);
         crate::local::host_and_port(address).ok_or_else(|| {
             let why = match self.declared.is_empty() {
-                true => format!("no coordinator has said yet where {name} is"),
-                false => format!("{name} is not declared any more"),
+                true => format!("no coordinator has sent the address of {name} yet"),
+                false => format!("{name} is no longer in the service's declaration"),
             };
             StepError { doing, why }
         })
@@ -358,7 +366,7 @@ impl Tools {
 
     fn member(&self, name: &InstanceName) -> Result<MemberName, StepError> {
         let stream = MemberName::parse(self.input.stream_names.of(name));
-        Ok(stream.map_err(failed("naming an instance"))?.of(name.as_str()))
+        Ok(stream.map_err(failed("checking an instance's name"))?.of(name.as_str()))
     }
 
     async fn start(&self, start: &StartAs, bound: Bound) -> Result<u64, StepError> {
@@ -405,12 +413,12 @@ impl Tools {
         let upstream = self.upstream(name)?;
         let may_follow = self.engine.may_follow(&upstream, &self.guard, COMMIT);
         if !leaves_out(Mutant::FollowCompares)
-            && !may_follow.await.map_err(failed("comparing histories"))?
+            && !may_follow.await.map_err(failed("comparing timeline histories"))?
         {
             tracing::warn!(
                 upstream = %name,
-                "this standby has WAL that its new upstream lacks; not streaming from that \
-                 upstream"
+                "this standby has WAL that its new upstream server does not have; not streaming \
+                 from that server"
             );
             return Ok(Done::Compared { has_diverged: true });
         }
@@ -440,7 +448,7 @@ impl Tools {
 
     async fn block(&self) -> Result<Done, StepError> {
         let blocked = self.engine.set_sync_names(&SyncNames::Blocked, &self.guard, BLOCK).await;
-        blocked.map_err(failed("making commits wait"))?;
+        blocked.map_err(failed("blocking commits with synchronous_standby_names"))?;
         Ok(Done::Blocked(SyncNames::Blocked.setting()))
     }
 
@@ -463,8 +471,8 @@ impl Tools {
         let doing = "promoting";
         // O2: the service was deleted, and declared again without its source.
         if self.engine.is_copy() && !self.is_taken_over {
-            let why = "the data is a copy of an outside primary, which may still take writes: declare the \
-                       service with policy.follow, and run `regent takeover`";
+            let why = "the data is a copy of an external primary, which may still accept writes: \
+                declare the service with policy.follow, and run `regent takeover`";
             return Err(StepError { doing, why: why.to_owned() });
         }
         let arm = self.guard.fits(doing, arm)?;
@@ -481,14 +489,17 @@ impl Tools {
 
     async fn write_epoch(&self, epoch: Epoch) -> Result<Done, StepError> {
         let written = self.engine.write_epoch(epoch, &self.guard, COMMIT).await;
-        written.map_err(failed("writing the epoch"))?;
+        written.map_err(failed("committing the new epoch"))?;
         Ok(Done::Wrote(epoch))
     }
 
     async fn set_gates(&self, epoch: Epoch) -> Result<Done, StepError> {
         if let Some(order) = &self.site {
             let set = self.member.set_gates(order).await;
-            set.map_err(|error| StepError { doing: "setting the gates", why: error.to_string() })?;
+            set.map_err(|error| StepError {
+                doing: "setting which partitions accept writes",
+                why: error.to_string(),
+            })?;
         }
         Ok(Done::Gated(epoch))
     }
@@ -501,21 +512,23 @@ impl Tools {
     async fn open(&self) -> Result<Done, StepError> {
         let refused = self.input.lowered.refused.clone();
         let opened = self.engine.open_clients(&refused, &self.guard, self.for_login()).await;
-        opened.map_err(failed("letting clients in"))?;
+        opened.map_err(failed("opening the server to clients"))?;
         Ok(Done::Opened(refused))
     }
 
     async fn greet(&self) -> Result<Done, StepError> {
         let greeted = self.engine.greet_clients(&self.guard, self.for_login()).await;
-        greeted.map_err(failed("letting clients log in"))?;
-        tracing::info!("clients may log in, and are refused reads until this standby streams");
+        greeted.map_err(failed("allowing client logins"))?;
+        tracing::info!(
+            "clients can log in, but their reads are refused until this standby is streaming"
+        );
         Ok(Done::Greeted)
     }
 
     async fn shut_out(&self) -> Result<Done, StepError> {
         let Wanted { refused, ended } = self.input.lowered.clone();
         let done = self.engine.shut_out(&refused, &ended, &self.guard, SOON).await;
-        done.map_err(failed("shutting lowered commits out"))?;
+        done.map_err(failed("blocking sessions that lower synchronous_commit"))?;
         for one in &refused {
             let (value, role, database) = (&one.value, &one.role, &one.database);
             tracing::warn!(
@@ -539,7 +552,7 @@ impl Tools {
 
     async fn close(&self) -> Result<Done, StepError> {
         let closed = self.engine.close_clients(&self.guard, SOON).await;
-        closed.map_err(failed("shutting clients out"))?;
+        closed.map_err(failed("closing the server to clients"))?;
         Ok(Done::Closed)
     }
 

@@ -78,7 +78,8 @@ impl Tools {
             tokio::time::sleep(SIGNAL_AGAIN).await;
         }
         tracing::warn!(
-            "archive_command holds up the stop; killing it, so the archive may lack the last segments"
+            "archive_command is delaying the shutdown; killing it, so the last WAL segments may \
+             be missing from the archive"
         );
         let _ = self.guard.stop(StopMode::Immediate, OTHERS_WITHIN).await;
     }
@@ -132,7 +133,10 @@ pub(crate) fn laggards(senders: &[Sender]) -> Vec<i32> {
 async fn end_laggards(laggards: &[i32], server: &dyn ServerProcess) {
     tokio::time::sleep(PATIENCE).await;
     for pid in laggards {
-        tracing::warn!(pid, "a lagging standby would hold up the stop; disconnecting the standby");
+        tracing::warn!(
+            pid,
+            "a lagging standby would delay the shutdown; disconnecting the standby"
+        );
     }
     // After the first signal a walsender tries to tell its standby, and waits for the same full socket. The
     // second signal ends that wait.
@@ -178,7 +182,7 @@ async fn end_other_receivers(within: Duration, server: &dyn ServerProcess) {
             if !told.contains(&pid) {
                 tracing::warn!(
                     title,
-                    "a receiver of WAL holds up the stop; disconnecting the receiver"
+                    "a WAL receiver is delaying the shutdown; disconnecting the receiver"
                 );
                 told.push(pid);
             }

@@ -79,7 +79,8 @@ fn detail(faults: Vec<&(InstanceName, PeerFault)>) -> Option<String> {
     let (_, first) = faults.first()?;
     let names = Vec::from_iter(faults.iter().map(|(name, _)| name.as_str())).join(" or ");
     Some(format!(
-        "it could not follow {names} after a role change, because a new login fails: {}",
+        "this instance could not replicate from {names} after a failover or switchover, because a \
+         test login fails: {}",
         first.why
     ))
 }

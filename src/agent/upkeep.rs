@@ -33,7 +33,8 @@ fn against(told: &Instruction, order: &VerifyOrder, tools: &Tools) -> Result<Aga
     if order.subject == told.spec.name {
         if told.spec.instances.len() == 1 && !order.effort.is_deep {
             return Err(
-                "the service has no standby to compare with; --deep checks one server".to_owned()
+                "the service has no standby to compare with; use --deep to check a single server"
+                    .to_owned(),
             );
         }
         let others = told.spec.instances.iter().filter(|one| one.name != tools.me);
@@ -45,9 +46,9 @@ fn against(told: &Instruction, order: &VerifyOrder, tools: &Tools) -> Result<Aga
             own_parameters: order.own_parameters.clone(),
         });
     }
-    let site = told.site.as_ref().ok_or("the service is no site")?;
+    let site = told.site.as_ref().ok_or("the service is not one of a pair of sites")?;
     let Hearing::From(source) = &site.hearing else {
-        return Err("the sites do not stream".to_owned());
+        return Err("the sites are not replicating from each other".to_owned());
     };
     let (host, port) = source.address.rsplit_once(':').unwrap_or_default();
     let other = Source {

@@ -87,7 +87,7 @@ async fn run(
     tell: &(dyn Fn(Headway) + Sync),
 ) -> Result<Verified, String> {
     let (id, begun) = (order.id, Instant::now());
-    tracing::info!(%id, subject = %order.subject, "a verification begins");
+    tracing::info!(%id, subject = %order.subject, "starting a data verification");
     let told = Mutex::new(begun);
     let progress = |text: String| {
         let mut told = told.lock();
@@ -98,7 +98,7 @@ async fn run(
     };
     let verified = engine.verify(against.as_ref()?, order.effort, &progress).await;
     let verified =
-        verified.map_err(|error| format!("the primary cannot be read: {}", error.words()))?;
+        verified.map_err(|error| format!("cannot read from the primary: {}", error.words()))?;
     for it in &verified.findings.differences {
         tracing::warn!(
             %id,

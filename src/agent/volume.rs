@@ -36,7 +36,8 @@ pub(crate) fn bind(state_dir: &Path, id: &str, notes: &mut Notes) -> io::Result<
             tracing::error!(
                 original,
                 volume = id,
-                "this volume is a copy and may lack acknowledged commits; reporting it as another disk"
+                "this volume is a copy and may be missing acknowledged commits; reporting it to \
+                 the coordinators as a different disk"
             );
             // The notebook comes first: after a crash in between, the next start still finds a copy.
             notes.change(|book| book.disk = rand::random_range(1..=u64::MAX))?;

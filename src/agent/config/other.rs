@@ -11,7 +11,8 @@ use serde::de::IgnoredAny;
 use crate::config::{AgentConfig, ConfigError, Host};
 use crate::pod_fencer::FencerMode;
 
-pub(super) const ONE_ENGINE: &str = "keep one of the tables postgres, driver and program";
+pub(super) const ONE_ENGINE: &str =
+    "keep only one of the tables [postgres], [driver] and [program]";
 
 /// A configuration with a table `driver` or `program`.
 pub type OtherConfig = AgentConfig<Option<IgnoredAny>>;
@@ -98,19 +99,23 @@ impl AgentFile {
         match (&mut config.driver, &mut config.program, config.postgres) {
             (.., Some(_)) | (None, None, _) => return AgentConfig::read(path).map(Self::from),
             (Some(_), Some(_), _) => {
-                return wrong("driver", "the file names two engines", ONE_ENGINE);
+                return wrong("driver", "the file configures two database engines", ONE_ENGINE);
             }
             (Some(driver), ..) => driver.resolve(base)?,
             (_, Some(program), _) => program.resolve(base)?,
         }
         if config.backup.is_some() {
-            return wrong("backup", "only PostgreSQL has an archive", "remove the table");
+            return wrong(
+                "backup",
+                "backups are supported only for PostgreSQL",
+                "remove the [backup] table",
+            );
         }
         if config.fencer == FencerMode::Container {
             return wrong(
                 "fencer",
                 "only PostgreSQL runs in a fencer's container",
-                "remove the key",
+                "only PostgreSQL can run in a fencer's container",
             );
         }
         config.check_common()?;
@@ -134,10 +139,18 @@ impl DriverConfig {
         self.data_dir = normal(base, &self.data_dir);
         resolve_command(base, &mut self.command);
         if self.command.is_empty() {
-            return wrong("driver.command", "it is empty", "name the driver and its arguments");
+            return wrong(
+                "driver.command",
+                "the command is empty",
+                "specify the driver and its arguments",
+            );
         }
         if self.port == 0 {
-            return wrong("driver.port", "0 is no port", "use the port of the declared address");
+            return wrong(
+                "driver.port",
+                "0 is not a valid port",
+                "use the port of this instance's address in the declaration",
+            );
         }
         Ok(())
     }
@@ -153,13 +166,21 @@ impl ProgramConfig {
         resolve_command(base, &mut self.command);
         resolve_command(base, &mut self.check);
         if self.command.is_empty() {
-            return wrong("program.command", "it is missing", "name the program and its arguments");
+            return wrong(
+                "program.command",
+                "the command is missing",
+                "specify the program and its arguments",
+            );
         }
         if !(50..=600_000).contains(&self.check_interval_ms) {
-            return wrong("program.check_interval_ms", "it is out of range", "use 50 to 600000");
+            return wrong(
+                "program.check_interval_ms",
+                "the value is out of range",
+                "use 50 to 600000",
+            );
         }
         if self.check_failures == 0 {
-            return wrong("program.check_failures", "it is 0", "3 is usual");
+            return wrong("program.check_failures", "it must not be 0", "3 is typical");
         }
         Ok(())
     }

@@ -17,11 +17,11 @@ pub(super) fn variables<'de, D: serde::Deserializer<'de>, T: FromIterator<(Strin
         .iter()
         .find(|(name, it)| name.is_empty() || !name.chars().all(is_plain) || it.contains('\0'))
     {
-        return wrong(format!("{name:?} cannot be a variable: use letters, digits and _"));
+        return wrong(format!("{name:?} is not a valid variable name: use letters, digits and _"));
     }
     if all.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>() > MAX_VARIABLES_BYTES
     {
-        return wrong(format!("the variables have more than {MAX_VARIABLES_BYTES} bytes"));
+        return wrong(format!("the variables exceed the limit of {MAX_VARIABLES_BYTES} bytes"));
     }
     Ok(all.into_iter().collect())
 }

@@ -10,29 +10,42 @@ impl Watchdog {
         let value = |field, problem: String, fix| Err(ConfigError::Value { field, problem, fix });
         let (device, timeout_ms) = (&self.device, self.timeout_ms);
         if !(1_000..=60_000).contains(&timeout_ms) || timeout_ms % 1_000 != 0 {
-            let problem = format!("{timeout_ms} ms is no timeout of a watchdog");
+            let problem = format!("{timeout_ms} ms is not a valid watchdog timeout");
             return value("watchdog.timeout_ms", problem, "use whole seconds, 1000 to 60000");
         }
         let kind = match std::fs::metadata(device) {
             Ok(found) => found,
             Err(error) => {
                 let problem = format!("{}: {error}", device.display());
-                return value("watchdog.device", problem, "name the device, as /dev/watchdog");
+                return value(
+                    "watchdog.device",
+                    problem,
+                    "specify the device, such as /dev/watchdog",
+                );
             }
         };
         // A pipe is what tests have.
         if !kind.file_type().is_char_device() && !kind.file_type().is_fifo() {
-            let problem = format!("{} is no device", device.display());
-            return value("watchdog.device", problem, "name the device, as /dev/watchdog");
+            let problem = format!("{} is not a device", device.display());
+            return value("watchdog.device", problem, "specify the device, such as /dev/watchdog");
         }
         if let Err(error) = rustix::fs::access(device, rustix::fs::Access::WRITE_OK) {
             let problem = format!("{} cannot be written: {error}", device.display());
-            return value("watchdog.device", problem, "give it to the agent's user (udev)");
+            return value(
+                "watchdog.device",
+                problem,
+                "give the agent's user write access, for example with a udev rule",
+            );
         }
         match Self::set_ms(&kind) {
             Some(set_ms) if set_ms != timeout_ms => {
-                let problem = format!("{timeout_ms} ms, and the device has {set_ms}");
-                return value("watchdog.timeout_ms", problem, "set both to the same (wdctl -s)");
+                let problem =
+                    format!("it is {timeout_ms} ms, but the device's timeout is {set_ms} ms");
+                return value(
+                    "watchdog.timeout_ms",
+                    problem,
+                    "set both to the same value (wdctl -s sets the device's)",
+                );
             }
             None if kind.file_type().is_char_device() => tracing::warn!(
                 device = %device.display(),

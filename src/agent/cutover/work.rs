@@ -143,8 +143,8 @@ impl Worker {
                         Err(error) => {
                             tracing::warn!(
                                 %error,
-                                "cannot drop the slots and publications of an upgrade; trying \
-                                 again"
+                                "cannot drop the replication slots and publications that an \
+                                 upgrade created; trying again"
                             );
                             tokio::time::sleep(AGAIN * 5).await;
                             continue;
@@ -199,7 +199,12 @@ impl Worker {
                 std::future::pending::<()>().await;
             }
         };
-        let unknown = || StageError::Refused(vec![format!("{} is not declared", order.builder)]);
+        let unknown = || {
+            StageError::Refused(vec![format!(
+                "{} is not in the service's declaration",
+                order.builder
+            )])
+        };
         let (mut notes, mut staged) = (Vec::new(), None);
         if matches!(order.stage, Stage::Check | Stage::Copy) {
             reach_builder(order, now).await?;
@@ -255,8 +260,8 @@ async fn reach_builder(order: &CutoverOrder, now: &Situation) -> Result<(), Stag
     };
     let builder = &order.builder;
     Err(StageError::Refused(vec![format!(
-        "this standby cannot reach {builder} at {host}:{port} to clone the upgraded data ({why}): repair \
-         that link"
+        "this standby cannot reach {builder} at {host}:{port} to clone the upgraded data ({why}); \
+         fix the connection between them"
     )]))
 }
 
@@ -274,8 +279,8 @@ async fn out_of_room(disks: &dyn Slots, order: &CutoverOrder) -> String {
         let mut watched = std::iter::once(("data", data)).chain(has_slots.then_some(("WAL", wal)));
         if let Some((what, space)) = watched.find(|(_, space)| space.ends_copies()) {
             return format!(
-                "only {} MiB are left on the disk of the {what}, and the service needs them: make \
-                 room, and try again",
+                "only {} MiB are free on the {what} disk, and the running service needs that \
+                 space; free some space and try again",
                 space.free >> 20
             );
         }

@@ -163,7 +163,7 @@ impl Known {
     fn position(&self, seen: &Observed, state: State) -> Result<Position, StepError> {
         let why = || "the server is loading or busy, or has changed its role".to_owned();
         let position = (seen.state == state).then(|| self.lineage.position(holding(seen)));
-        position.ok_or_else(|| StepError { doing: "reading the position", why: why() })
+        position.ok_or_else(|| StepError { doing: "reading the replication position", why: why() })
     }
 }
 
@@ -200,7 +200,10 @@ impl Driven {
             }
             Step::ShutDown => {
                 let clean = self.drain(known).await.inspect_err(|error| {
-                    tracing::warn!(%error, "the last position is unknown; killing the primary");
+                    tracing::warn!(
+                        %error,
+                        "cannot read the primary's final replication position; killing the primary"
+                    );
                 });
                 let is_proven = process.stop(Duration::ZERO).await.map_err(failed("stopping"))?;
                 let clean = clean.ok();
@@ -216,7 +219,7 @@ impl Driven {
     }
 
     async fn follow(&self, known: &Known) -> Result<(), StepError> {
-        let why = "no node has named the upstream's address".to_owned();
+        let why = "no coordinator has sent the upstream server's address yet".to_owned();
         let upstream = known.upstream.as_ref().ok_or(StepError { doing: "follow", why })?;
         let own = known.position(&self.observe().await?, State::Standby)?;
         let discard = known.lineage.diverges(own, known.epoch);
@@ -224,7 +227,8 @@ impl Driven {
         if discard && !is_redundant && self.announced.lock().replace(own) != Some(own) {
             tracing::warn!(
                 upstream,
-                "this standby may have writes that the primary lacks; replacing its data after a copy"
+                "this standby may have writes that the primary does not have; saving a copy of \
+                 its data and then replacing it"
             );
         }
         let followed = match is_redundant {
@@ -248,7 +252,8 @@ impl Driven {
         let seen = self.driver.observe(within).await.map_err(failed("observe"))?;
         let own = known.position(&seen, State::Standby)?;
         if !known.lineage.of(known.epoch).is_some_and(|it| own.covers(&it.base)) {
-            let why = "the server has lost data since its receipt".to_owned();
+            let why = "the server has lost data since it reported its position for this failover"
+                .to_owned();
             return Err(StepError { doing: "promote", why });
         }
         Ok(seen)
@@ -282,7 +287,7 @@ impl Driven {
         if error.is_answered() || matches!(error, CallError::NotSent) {
             return Err(failed(call)(error));
         }
-        tracing::warn!(call, %error, "the driver has not answered; killing the server");
+        tracing::warn!(call, %error, "the driver did not answer; killing the server");
         self.process.take(&Step::Kill).await
     }
 
@@ -294,7 +299,8 @@ impl Driven {
         if end.epoch != known.epoch {
             return Err(StepError {
                 doing: "observe",
-                why: "the history is not that of this epoch".to_owned(),
+                why: "the server's replication history does not belong to the current epoch"
+                    .to_owned(),
             });
         }
         let wanted = u32::try_from(seen.streams.len()).unwrap_or(u32::MAX);

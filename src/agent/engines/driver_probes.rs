@@ -92,7 +92,7 @@ impl Looks {
         };
         process.report(Report::Condition(
             ConditionKind::LoginRefused,
-            broken.map(|it| format!("the agent cannot see the server: {it}")),
+            broken.map(|it| format!("the agent cannot read the server's state: {it}")),
         ));
         let glimpsed = |it| process.report(Report::Sensed(Sense::Glimpsed(asked, Box::new(it))));
         let unanswered = |why: String, lives: bool| {
@@ -106,7 +106,9 @@ impl Looks {
             Err(_) => return,
         };
         match seen.state {
-            State::Down => unanswered("the server refuses its driver".to_owned(), false),
+            State::Down => {
+                unanswered("the server refuses the driver's connection".to_owned(), false)
+            }
             // A server that refuses its driver may serve its clients, and the next one would refuse too.
             State::Busy if !seen.warnings.is_empty() => {
                 process.report(Report::Probed(Ok(began.elapsed())))
@@ -134,7 +136,10 @@ fn discarded_copies(paths: &[String]) -> Option<String> {
         0 | 1 => String::new(),
         count => format!(" and {} more", count - 1),
     };
-    Some(format!("writes that the primary lacks may be in {}{others}", paths.first()?))
+    Some(format!(
+        "writes that the primary does not have may be saved in {}{others}",
+        paths.first()?
+    ))
 }
 
 fn glimpse(seen: Observed) -> Glimpse {

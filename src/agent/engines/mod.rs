@@ -53,7 +53,9 @@ pub(crate) async fn assemble(
         if leads.is_some_and(|it| it.epoch == book.led) {
             known.data = Data::Present(OnDisk::Primary);
         }
-        tracing::info!("the server already runs under the fencer; the agent supervises it again");
+        tracing::info!(
+            "the server is already running under the fencer; the agent resumes supervising it"
+        );
     }
     let (beat, page, reports) = (frame.beat.clone(), frame.page.clone(), frame.reports.clone());
     let certificates = crate::certificates::watch(tls.clone(), None, None, beat, page, reports);
@@ -73,7 +75,7 @@ pub fn check(config: &OtherConfig) -> Vec<String> {
         Some(format!("{key}: {}", process::find(words.first()?).err()?))
     });
     let no_dir = config.program.iter().filter(|it| !it.dir.is_dir());
-    let no_dir = no_dir.map(|it| format!("program.dir: {} is no directory", it.dir.display()));
+    let no_dir = no_dir.map(|it| format!("program.dir: {} is not a directory", it.dir.display()));
     let user = process::user(&config.host());
     let closed = config.program.as_ref().zip(user.clone().ok().flatten()).and_then(|(it, user)| {
         let log = it.log();

@@ -31,7 +31,7 @@ pub(super) fn find(name: &str) -> Result<PathBuf, String> {
     let mut places = own.into_iter().chain(std::env::split_paths(&path).map(|dir| dir.join(name)));
     places
         .find(|it| can_run(it))
-        .ok_or_else(|| format!("{name:?} is no executable file on this host"))
+        .ok_or_else(|| format!("{name:?} is not an executable file on this host"))
 }
 
 /// The user of the server, if it is not the agent's.
@@ -98,7 +98,7 @@ impl Process {
         let doing = "starting";
         if job.input.starts_fail {
             let why = format!(
-                "the server exits soon after each start; its output is in {}",
+                "the server exits soon after every start; its output is in {}",
                 self.log.display()
             );
             self.report(Report::Condition(ConditionKind::StartsFail, Some(why)));
@@ -141,7 +141,7 @@ impl Process {
             _ => {
                 return Err(StepError {
                     doing: step.name(),
-                    why: "this engine has no such step".to_owned(),
+                    why: "this database engine does not support this step".to_owned(),
                 });
             }
         };

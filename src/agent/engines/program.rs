@@ -136,11 +136,15 @@ impl Program {
                         why,
                         count,
                         limit = check_failures,
-                        "the health check has failed; the program is killed at the limit"
+                        "the health check failed; the program is killed when the count of \
+                         failures reaches the limit"
                     );
                 }
                 (Err(why), None) if why != said => {
-                    tracing::info!(why, "the program is not healthy yet; its route stays closed");
+                    tracing::info!(
+                        why,
+                        "the program is not healthy yet; clients are not routed to it"
+                    );
                     said = why;
                 }
                 (Err(_), None) => {}

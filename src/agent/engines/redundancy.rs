@@ -47,7 +47,11 @@ impl Redundancy {
         }
         let written = regent_tasks::spawn_blocking(move || std::fs::write(path, text)).await;
         if let Ok(Err(error)) = written {
-            tracing::warn!(%error, "cannot record the followed epoch; a restart may keep a needless copy");
+            tracing::warn!(
+                %error,
+                "cannot record which epoch this standby follows; after a restart it may save an \
+                 unnecessary copy of its data"
+            );
         }
     }
 }

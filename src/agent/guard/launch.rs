@@ -104,7 +104,8 @@ pub(super) fn find_or_launch(
 pub(super) fn warn_of_differences(status: &Status, pid: i32, options: &GuardOptions) {
     if is_without_keeper(status) {
         tracing::warn!(
-            "the running fencer has no kernel deadline as a backstop; `regent restart` replaces it"
+            "the kernel does not enforce the running fencer's deadline if the fencer hangs; run \
+             `regent restart` to replace the fencer"
         );
     }
     let watchdog = fed_by(pid);
@@ -112,12 +113,15 @@ pub(super) fn warn_of_differences(status: &Status, pid: i32, options: &GuardOpti
         tracing::warn!(
             fed = watchdog_text(watchdog.as_ref()),
             configured = watchdog_text(options.watchdog.as_ref()),
-            "the running fencer has other watchdog settings than the configuration; they stay \
-             in force until `regent restart` replaces it"
+            "the running fencer's watchdog settings differ from the configuration; the old \
+             settings apply until `regent restart` replaces the fencer"
         );
     }
     if has_other_user(pid, options) {
-        tracing::warn!("the running fencer keeps its former run_as; `regent restart` replaces it");
+        tracing::warn!(
+            "the running fencer still uses the old run_as; run `regent restart` to replace the \
+             fencer"
+        );
     }
 }
 

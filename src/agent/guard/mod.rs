@@ -39,18 +39,21 @@ pub enum GuardError {
     #[error(transparent)]
     Client(#[from] ClientError),
     /// It did not answer and everything was ended.
-    #[error("the fencer did not answer; its namespace was ended: {0}")]
+    #[error("the fencer did not answer, so the agent sent SIGKILL to it and the server: {0}")]
     Ended(String),
     /// It took a first deadline, and the kernel does not hold one behind it yet (A3).
     #[error(
-        "the kernel does not hold the deadline yet: the fencer's keeper is frozen, or gets no time"
+        "the kernel does not enforce the deadline yet: the fencer's parent process is suspended \
+         or gets no CPU time"
     )]
     NotKept,
     /// The fencer's container does not run, or waits for an earlier pod.
-    #[error("no container of this pod runs the fencer: read the log of PostgreSQL's container")]
+    #[error(
+        "no container of this pod is running the fencer; see the log of PostgreSQL's container"
+    )]
     NoContainer(#[source] ClientError),
     /// The thread that asks it is gone: the agent ends.
-    #[error("the agent ends")]
+    #[error("the agent is shutting down")]
     Gone,
 }
 
@@ -134,7 +137,7 @@ impl Guard {
                 }
             })
             .map_err(|source| ClientError::Step {
-                step: "thread of the fencer's client",
+                step: "cannot start the thread that talks to the fencer",
                 source,
             })?;
         Ok(Self {
@@ -280,7 +283,7 @@ impl Guard {
             let now = self.look().await?;
             if sequence(&now) > before {
                 if mode == StopMode::Kill {
-                    self.fences.took(ordered.elapsed(), By::Agent, "an order");
+                    self.fences.took(ordered.elapsed(), By::Agent, "the agent's request");
                 }
                 return Ok(is_proof(&now));
             }
@@ -374,9 +377,9 @@ impl Guard {
 }
 
 pub(crate) fn end(fencer: &mut Fencer) -> GuardError {
-    tracing::error!("the fencer does not answer; killing its namespace with PostgreSQL");
+    tracing::error!("the fencer does not answer; killing it and PostgreSQL");
     match fencer.kill(END_WITHIN) {
-        Ok(()) => GuardError::Ended("nothing is left".to_owned()),
+        Ok(()) => GuardError::Ended("all of their processes have exited".to_owned()),
         Err(error) => GuardError::Ended(error.to_string()),
     }
 }
@@ -410,11 +413,15 @@ fn listen(
             }
         }
     };
-    std::thread::Builder::new()
-        .name("fencer-news".to_owned())
-        .spawn(body)
-        .map(drop)
-        .map_err(|source| ClientError::Step { step: "thread of the fencer's news", source }.into())
+    std::thread::Builder::new().name("fencer-news".to_owned()).spawn(body).map(drop).map_err(
+        |source| {
+            ClientError::Step {
+                step: "cannot start the thread that receives the fencer's events",
+                source,
+            }
+            .into()
+        },
+    )
 }
 
 /// Whether the last end is proven: the receipt's word, if it is of this boot of this machine.

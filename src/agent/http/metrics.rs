@@ -16,59 +16,62 @@ type Labelled = Family<Vec<(&'static str, String)>, Gauge>;
 /// In the text format that every scraper reads.
 pub fn text(service: &str, now: &Published, restorable: Option<&Restorable>) -> String {
     let mut registry = Registry::default();
-    let help =
-        "Always 1; the labels name the instance, its role and the last epoch that it has led";
+    let help = "Always 1; the labels give the instance, its role and the last epoch in which it \
+        was primary";
     registry.register("regent_agent_role_info", help, role(service, now));
     let build = Labelled::default();
     build.get_or_create(&vec![("version", regent_rpc::release::version().to_owned())]).set(1);
-    registry.register("regent_agent_build_info", "Always 1; the label names the build", build);
+    registry.register("regent_agent_build_info", "Always 1; the label identifies the build", build);
     let help = "1 while this condition impairs the instance";
     registry.register("regent_agent_condition_flag", help, conditions(now));
     let mut say = |name: &str, help: &str, value: u64| {
         registry.register(name, help, ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX)));
     };
     for (name, help, on) in [
-        ("regent_agent_open_flag", "1 while the instance takes writes of clients", now.open),
-        ("regent_agent_reads_flag", "1 while a standby lets clients read", now.reads),
+        ("regent_agent_open_flag", "1 while the instance accepts writes from clients", now.open),
+        ("regent_agent_reads_flag", "1 while this standby accepts reads from clients", now.reads),
         (
             "regent_agent_held_flag",
-            "1 while the instance serves without a confirmed lease",
+            "1 while the instance keeps serving although no coordinator has renewed its lease",
             now.held,
         ),
         ("regent_agent_answers_flag", "1 while PostgreSQL answers new connections", now.answers),
-        ("regent_agent_streams_flag", "1 while the instance streams from an upstream", now.streams),
-        ("regent_agent_attached_flag", "1 while a node hears the agent", now.attached),
-        ("regent_agent_armed_flag", "1 if PostgreSQL cannot outlive its fencer", now.armed),
+        ("regent_agent_streams_flag", "1 while the instance streams from upstream", now.streams),
+        ("regent_agent_attached_flag", "1 while connected to a coordinator", now.attached),
+        ("regent_agent_armed_flag", "1 if PostgreSQL always dies with its fencer", now.armed),
         (
             "regent_agent_problem_flag",
-            "1 while the agent cannot carry out its orders",
+            "1 while the agent cannot carry out the coordinators' orders",
             !now.problem.is_empty(),
         ),
         ("regent_agent_watchdog_flag", "1 if the fencer feeds a watchdog", now.watchdog_ms > 0),
         (
             "regent_agent_kernel_deadline_flag",
-            "1 if the kernel kills PostgreSQL at its deadline though agent and fencer are frozen",
+            "1 if the kernel kills PostgreSQL at its deadline even when the agent and the fencer \
+             hang",
             now.kernel_deadline,
         ),
     ] {
         say(name, help, u64::from(on));
     }
-    let lag = "WAL of the primary that is not replayed, as far as the primary has reported it";
+    let lag = "Bytes of the primary's WAL that this instance has not replayed, based on the last \
+        position that the primary reported";
     say("regent_agent_replay_lag_bytes", lag, now.lag_bytes);
-    let slowest = "The slowest fence so far; 0: none was measured";
+    let slowest = "The slowest fencing (killing the server) so far; 0 if none was measured";
     say("regent_agent_fence_slowest_milliseconds", slowest, now.slowest_fence_ms);
-    let budget = "The time that is set aside for a fence";
+    let budget = "The time allowed for fencing (killing the server), set by fence_budget_ms";
     say("regent_agent_fence_budget_milliseconds", budget, now.fence_budget_ms);
     if let Some(Restorable { windows, newest_backup, .. }) = restorable {
         let (from, to) = windows.last().copied().unwrap_or_default();
-        let first = "The first moment of the newest window to which the service can be restored; 0: \
-          there is none";
+        let first = "Start of the most recent time range to which the service can be restored; 0 \
+            if there is none";
         say("regent_agent_restorable_from_timestamp_seconds", first, from.0 / 1_000);
-        let last = "The last moment of that window; 0: there is none";
+        let last = "End of the most recent time range to which the service can be restored; 0 if \
+            there is none";
         say("regent_agent_restorable_to_timestamp_seconds", last, to.0 / 1_000);
         let wall = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-        let age =
-            "The age of the newest backup of the present data; without one, the time since 1970";
+        let age = "Age of the newest backup of the current data; the time since 1970 if there is \
+            no backup";
         let ended = newest_backup.unwrap_or(WallMs(0));
         say("regent_agent_backup_age_seconds", age, wall.saturating_sub(ended.0 / 1_000));
     }
@@ -84,9 +87,14 @@ pub fn of_agent(page: &Page) -> String {
         registry.register(name, help, family);
     };
     let service = ("service", page.roster.service.clone());
-    say("regent_instance_resting_flag", "1 while the agent rests", service, page.rests.into());
+    say(
+        "regent_instance_resting_flag",
+        "1 while the agent polls less often because the instance is idle and healthy",
+        service,
+        page.rests.into(),
+    );
     if let Some(digest) = &page.bundle {
-        let help = "Always 1; the label is the SHA-256 of the loaded file of authorities";
+        let help = "Always 1; the label is the SHA-256 of the loaded CA bundle";
         say("regent_tls_bundle_info", help, ("sha256", digest.clone()), 1);
     }
     if let Some(major) = page.major {
@@ -94,7 +102,8 @@ pub fn of_agent(page: &Page) -> String {
         say("regent_instance_postgres_info", help, ("major", major.to_string()), 1);
     }
     if let Some(id) = &page.catalog {
-        let help = "Always 1; the label names the declared catalog that is in force";
+        let help =
+            "Always 1; the label identifies the declared roles and databases that are applied";
         say("regent_instance_catalog_info", help, ("id", id.clone()), 1);
     }
     encode(&registry)

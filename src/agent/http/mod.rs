@@ -55,7 +55,9 @@ impl Wanted {
 fn bytes<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
     let text = String::deserialize(from)?;
     parse_bytes(&text).map(Some).ok_or_else(|| {
-        serde::de::Error::custom(format!("{text:?} is no number of bytes, as 1048576 or 16MB"))
+        serde::de::Error::custom(format!(
+            "{text:?} is not a valid size; use a value such as 1048576 or 16MB"
+        ))
     })
 }
 

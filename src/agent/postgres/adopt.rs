@@ -72,7 +72,7 @@ pub enum AdoptError {
         source: std::io::Error,
     },
     /// It did not stop.
-    #[error("the server, process {pid}, was told to stop and still runs after {within:?}")]
+    #[error("the server (process {pid}) is still running {within:?} after it was told to stop")]
     Runs {
         /// Its first process.
         pid: i32,
@@ -100,26 +100,27 @@ pub async fn adopt(
         survey.obstacles.extend(starters(config, survey.running.as_ref(), survey.version));
     }
     if std::os::unix::net::UnixStream::connect(config.state_dir.join("fencer/socket")).is_ok() {
-        let why = "a fencer of Regent's runs for this agent: stop the agent and it";
+        let why =
+            "a Regent fencer is already running for this agent: stop the agent and the fencer";
         survey.obstacles.push(why.to_owned());
     }
     if config.fencer == crate::pod_fencer::FencerMode::Container
         && config.postgres.data_dir.join("postmaster.pid").exists()
     {
-        let why =
-            "postmaster.pid may name a server in another container: stop that server in order";
+        let why = "postmaster.pid may belong to a server in another container: shut that server \
+            down cleanly";
         survey.obstacles.push(why.to_owned());
     }
     if options.prepare && (survey.is_standby || survey.running.is_none()) {
         survey
             .obstacles
-            .push("only a primary that runs is prepared: leave --prepare out".to_owned());
+            .push("--prepare works only on a running primary: omit --prepare".to_owned());
     }
     let cuts = options.apply && !options.prepare;
     if let (Some(running), true, false) = (&survey.running, cuts, options.interrupt) {
         let pid = running.pid;
-        let how = "say that its clients may be interrupted (--interrupt), or stop it first";
-        survey.obstacles.push(format!("it runs, as process {pid}: {how}"));
+        let how = "pass --interrupt to allow disconnecting its clients, or stop it first";
+        survey.obstacles.push(format!("PostgreSQL is running as process {pid}: {how}"));
     }
     if !options.apply || !survey.obstacles.is_empty() {
         return Ok(Adoption { survey, done: false, prepared: false, stopped_for: None });
@@ -181,18 +182,24 @@ fn undeclared(
         Err(why) => return Some(why),
     };
     if !declared.service {
-        return Some(format!("{service} is not declared: regent services apply"));
+        return Some(format!("{service} is not declared: declare it with `regent services apply`"));
     }
     if !declared.instance {
-        return Some(format!("{service} has no instance {instance}: correct one of both"));
+        return Some(format!(
+            "{service} has no instance {instance}: correct the declaration or the agent's \
+             configuration"
+        ));
     }
     if declared.has_source && declared.holder().is_none() {
         return Some(format!(
-            "{service} follows an outside primary, and would not start this data: remove policy.follow"
+            "{service} is declared to follow an external primary, so it would not start this data \
+             directory: remove policy.follow"
         ));
     }
     let holder = declared.holder().filter(|_| !is_standby)?;
-    Some(format!("{service} has a primary already, {holder}: only its standbys can be adopted"))
+    Some(format!(
+        "{service} already has a primary, {holder}: only standbys of that primary can be adopted"
+    ))
 }
 
 /// What else could start a server here: other programs, and systemd units.
@@ -200,13 +207,18 @@ fn starters(config: &AgentConfig, running: Option<&Running>, version: u32) -> Ve
     let mut found: Vec<_> = rivals()
         .into_iter()
         .map(|(pid, name)| {
-            format!("{name} runs here (process {pid}): end it and keep it from starting")
+            format!(
+                "{name} is running on this host (process {pid}): stop it and keep it from starting"
+            )
         })
         .collect();
     if Path::new("/run/systemd/system").is_dir() {
         let units = units(&config.postgres.data_dir, running, version);
         found.extend(units.into_iter().filter(|unit| is_enabled(unit)).map(|unit| {
-            format!("the unit {unit} could start it beside Regent: systemctl mask {unit}")
+            format!(
+                "the systemd unit {unit} could start PostgreSQL outside Regent: systemctl mask \
+                 {unit}"
+            )
         }));
     }
     found

@@ -155,8 +155,9 @@ async fn take(postgres: &Postgres, unless_after: Option<WallMs>) -> Result<Taken
         false => Retention::Apply,
     };
     let warnings = postgres.back_up_with_warnings(retention).await?;
-    let unlisted =
-        regent_engine::DiskError::Setting("the backup program lists no new backup".to_owned());
+    let unlisted = regent_engine::DiskError::Setting(
+        "the backup program does not list a new backup".to_owned(),
+    );
     let mut backup = newest(&postgres.backups().await?)
         .filter(|it| Some(it) != before.as_ref())
         .ok_or(unlisted)?;

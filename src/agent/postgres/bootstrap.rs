@@ -36,25 +36,25 @@ enum Verdict {
 
 fn judge(me: &str, declared: &Declared) -> Verdict {
     if !declared.instance {
-        return Verdict::Wait(format!("{me} is not declared"));
+        return Verdict::Wait(format!("{me} is not in the service's declaration"));
     }
     if !declared.is_new || declared.holder().is_some() {
-        return Verdict::Skip("the service has had a primary".to_owned());
+        return Verdict::Skip("the service has already had a primary".to_owned());
     }
     if declared.has_source {
-        return Verdict::Skip("the service follows an outside primary".to_owned());
+        return Verdict::Skip("the service follows an external primary".to_owned());
     }
     if declared.instances.iter().find(|it| it.priority > 0).is_none_or(|first| first.name != me) {
-        return Verdict::Skip("another instance is declared first".to_owned());
+        return Verdict::Skip("another instance is listed first in the declaration".to_owned());
     }
     let rows = || declared.role.iter().flat_map(|role| &role.instances);
     if let Some(row) = rows().find(|row| row.instance != me && row.data.is_some()) {
-        return Verdict::Skip(format!("{} has data", row.instance));
+        return Verdict::Skip(format!("{} already has data", row.instance));
     }
     let has_reported =
         |it: &v1::InstanceSpec| rows().any(|row| row.instance == it.name && row.live);
     match declared.instances.iter().find(|it| it.name != me && !has_reported(it)) {
-        Some(silent) => Verdict::Wait(format!("the agent of {} has not reported", silent.name)),
+        Some(silent) => Verdict::Wait(format!("the agent of {} has not reported yet", silent.name)),
         None => Verdict::Make,
     }
 }
@@ -85,7 +85,10 @@ pub async fn init_if_new(
             Verdict::Skip(why) => return Ok(Bootstrap::Skipped(why)),
             Verdict::Wait(why) if why == logged => {}
             Verdict::Wait(why) => {
-                tracing::info!(why, "it is not known whether the service is new; waiting");
+                tracing::info!(
+                    why,
+                    "cannot tell yet whether the service is new and needs initdb; waiting"
+                );
                 logged = why;
             }
         }

@@ -87,12 +87,16 @@ impl Keeper {
                 Err(ChangeError::Sql(error)) if error.answer().is_some() => error.words(),
                 Err(error @ ChangeError::Disk(_)) => error.to_string(),
                 Err(error) => {
-                    tracing::debug!(%error, "the catalog was not compared; trying again");
+                    tracing::debug!(
+                        %error,
+                        "cannot compare the declared roles and databases with the server's; \
+                         trying again"
+                    );
                     return None;
                 }
             },
         };
-        tracing::warn!(refusal, "the declared catalog is not in force; trying again");
+        tracing::warn!(refusal, "cannot apply the declared roles and databases; trying again");
         self.tell(None, Some(refusal));
         Some(AFTER_REFUSAL)
     }

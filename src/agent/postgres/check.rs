@@ -21,7 +21,8 @@ pub async fn check(config: &AgentConfig) -> Result<Review, DiskError> {
         && *id != original
     {
         review.faults.push(format!(
-            "volume_id: state_dir was written on volume {original}, so a start quarantines the instance"
+            "volume_id: state_dir was written on a different volume, {original}, so the instance \
+             will be quarantined when the agent starts"
         ));
     }
     // A misspelt entry would forbid nothing.
@@ -33,7 +34,8 @@ pub async fn check(config: &AgentConfig) -> Result<Review, DiskError> {
         let refused = postgres.judge_settings(&tried).await?;
         if refused.iter().any(|(_, why)| why.contains("unrecognized configuration parameter")) {
             review.faults.push(format!(
-                "postgres.forbid_declared: {name:?} is neither access, privileged, nor a parameter"
+                "postgres.forbid_declared: {name:?} is not access, privileged, or the name of a \
+                 PostgreSQL parameter"
             ));
         }
     }

@@ -28,7 +28,10 @@ pub(crate) async fn correct(postgres: Arc<Postgres>, guard: Guard, beat: Beat) {
                     pause = LONGEST_PAUSE.min(pause * 2);
                 }
                 // The server starts or stops.
-                Err(error) => tracing::debug!(%error, "the roles' settings were not checked"),
+                Err(error) => tracing::debug!(
+                    %error,
+                    "cannot check the settings of Regent's roles"
+                ),
             }
         }
         beat.pause(pause).await;

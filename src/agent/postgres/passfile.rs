@@ -19,7 +19,10 @@ pub(crate) async fn follow(postgres: Arc<Postgres>, source: PathBuf, beat: Beat)
         beat.pause(EVERY).await;
         let error = postgres.copy_passfile(&source).await.err();
         if let Some(error) = error.as_ref().filter(|_| !has_failed) {
-            tracing::warn!(%error, "cannot copy postgres.passfile_source; the old passwords stay");
+            tracing::warn!(
+                %error,
+                "cannot copy postgres.passfile_source; still using the old passwords"
+            );
         }
         has_failed = error.is_some();
     }

@@ -79,7 +79,9 @@ pub async fn release(
     let found = postgres.check().await?;
     release.obstacles.extend(wrong(&found));
     if std::net::TcpStream::connect(&config.http.address).is_ok() {
-        release.obstacles.push("its agent runs: stop it, and keep it from starting".to_owned());
+        release
+            .obstacles
+            .push("the agent is still running: stop it and keep it from starting".to_owned());
     }
     let declared = match declared::ask(config, tls).await {
         Ok(declared) => declared,
@@ -91,15 +93,17 @@ pub async fn release(
     let paused = declared.role.as_ref().is_none_or(|role| role.paused.is_some());
     let service = &config.service;
     if declared.service && !paused {
-        release.obstacles.push(format!("{service} is not paused: `regent pause {service}` first"));
+        release
+            .obstacles
+            .push(format!("{service} is not paused: run `regent pause {service}` first"));
     }
     if declared.role.as_ref().is_some_and(|role| role.fence.is_some()) {
-        release.obstacles.push(format!("a role change of {service} is under way"));
+        release.obstacles.push(format!("a failover or switchover of {service} is in progress"));
     }
     if !declared.service && !release.stopped {
         release.obstacles.push(format!(
-            "{service} is not declared, so nothing says whether this copy is the primary's: \
-             release first, then delete"
+            "{service} is not declared, so Regent cannot tell whether this data directory is the \
+             primary's: release the instances before you delete the service"
         ));
     }
     if !release.obstacles.is_empty() || !apply {
@@ -137,10 +141,12 @@ fn primary(declared: &declared::Declared, me: &str) -> Option<Upstream> {
 fn wrong(found: &Discovery) -> Option<String> {
     match found {
         Discovery::Cluster(cluster) if cluster.generation.is_some() => None,
-        Discovery::Cluster(_) => Some("it is not Regent's".to_owned()),
-        Discovery::Empty => Some("there is no cluster".to_owned()),
+        Discovery::Cluster(_) => Some("the data directory is not managed by Regent".to_owned()),
+        Discovery::Empty => Some("the data directory contains no PostgreSQL cluster".to_owned()),
         Discovery::Quarantined { interrupted } => Some(format!("{interrupted} was interrupted")),
-        Discovery::Foreign { .. } => Some("it is of another cluster".to_owned()),
+        Discovery::Foreign { .. } => {
+            Some("the data directory belongs to a different PostgreSQL cluster".to_owned())
+        }
         Discovery::Unsafe { why } => Some(why.clone()),
     }
 }

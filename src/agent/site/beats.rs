@@ -39,7 +39,7 @@ impl Member {
         loop {
             // The loop of orders reports what is wrong with the database.
             if let Err(error) = self.keep_beating(database).await {
-                tracing::debug!(%error, "no beat was written");
+                tracing::debug!(%error, "cannot write the heartbeat for the other site");
             }
             sleep(AGAIN).await;
         }
@@ -98,9 +98,9 @@ impl Member {
                 .ok()
                 .flatten(),
         };
-        reportable(
-            why.as_deref().unwrap_or("no beat arrives; a large transaction may be on its way"),
-        )
+        reportable(why.as_deref().unwrap_or(
+            "no heartbeat arrives from the other site; a large transaction may be delaying it",
+        ))
     }
 }
 

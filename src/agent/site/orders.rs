@@ -85,8 +85,8 @@ impl Member {
             session.deafen().await?;
         }
         if gates == Gates::Lacking {
-            let why =
-                "a failover has lost rows that were handed over: their gate opens after the refill";
+            let why = "a failover lost rows of a partition that was handed over; the partition \
+                accepts writes again once they are reloaded from the other site";
             return Err(SiteError::Unfit(why.to_owned()));
         }
         let is_done = self
@@ -125,9 +125,11 @@ impl Member {
     async fn open(&self, database: &str) -> Result<Box<dyn SiteSession>, SiteError> {
         self.site.open(database, Lane::Orders).await?.ok_or_else(|| {
             SiteError::Unfit(match self.site.is_logical() {
-                true => format!("database {database} is no site yet: run `regent partitions add`"),
+                true => format!(
+                    "database {database} is not set up as a site yet: run `regent partitions add`"
+                ),
                 false => {
-                    "set postgres.wal_level = \"logical\" for each agent, and restart the servers"
+                    "set postgres.wal_level = \"logical\" for every agent, and restart the servers"
                         .to_owned()
                 }
             })
@@ -140,8 +142,8 @@ impl Member {
         }
         let gates = session.obey(&self.me, order).await?;
         if gates == Gates::Unfit {
-            let why = "the database has no whole copy, so its gates stay shut: let the other site take \
-                 over";
+            let why = "this site's copy of the database is incomplete, so its partitions refuse \
+                writes: let the other site take over";
             return Err(SiteError::Unfit(why.to_owned()));
         }
         if gates == Gates::Set {
@@ -194,7 +196,7 @@ impl Member {
                 let (heard, beat) = session.pledge().await?;
                 tracing::warn!(
                     position = %heard.position,
-                    "takeover: this site applies no more changes from the other site"
+                    "takeover: this site has stopped applying changes from the other site"
                 );
                 Fact::Pledged { heard, beat }
             }
@@ -266,7 +268,7 @@ async fn drain(session: &dyn SiteSession, value: u32, ms: u64) -> Result<(), Sit
         tracing::warn!(
             count,
             value,
-            "terminated sessions that still wrote to the partition after {ms} ms"
+            "terminated sessions that were still writing to the partition after {ms} ms"
         );
     }
     Ok(())

@@ -66,13 +66,19 @@ impl Member {
             sleep(Backoff::new(AGAIN, most).after(failures)).await;
         };
         if let Fact::Refilled { id, row_count } = &fact {
-            tracing::info!(fact = "refilled", %id, row_count, "the refill is committed");
+            tracing::info!(
+                fact = "refilled",
+                %id,
+                row_count,
+                "finished reloading the other site's partitions (refill)"
+            );
         } else if let Fact::Broken { why, both } = &fact {
             tracing::info!(
                 fact = "broken",
                 why,
                 both,
-                "the stream from the other site is broken; a refill is needed"
+                "replication from the other site is broken; its partitions must be reloaded \
+                 (refill)"
             );
         }
         self.note(|known| (known.attached, known.heard) = (None, Some((hearing.clone(), fact))));
@@ -87,16 +93,22 @@ impl Member {
     ) -> Result<Option<Fact>, SiteError> {
         let open = async {
             let session = self.site.open(database, Lane::Stream).await?;
-            session.ok_or_else(|| SiteError::Unfit(format!("database {database} is no site")))
+            session.ok_or_else(|| {
+                SiteError::Unfit(format!("database {database} is not set up as a site"))
+            })
         };
         match hearing {
             Hearing::Nothing => Ok(None),
             Hearing::From(source) => self.listen(&*open.await?, role, source).await.map(Some),
             Hearing::Refill { id, source, values } => {
                 let progress = |table: &str, row_count: u64| {
-                    tracing::info!(table, row_count, "the refill is loading the next table");
+                    tracing::info!(
+                        table,
+                        row_count,
+                        "reloading the other site's partitions (refill); starting the next table"
+                    );
                     self.known.lock().stream_says =
-                        format!("{row_count} rows are loaded, and {table} is next");
+                        format!("loaded {row_count} rows; the next table is {table}");
                 };
                 let row_count =
                     open.await?.refill(role, source, values.as_deref(), &progress).await?;
