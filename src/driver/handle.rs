@@ -36,7 +36,7 @@ pub enum CallError {
     #[error("the driver {0}")]
     Broken(String),
     /// The time ran out before the call was sent.
-    #[error("the driver is still busy with its start or with an earlier call")]
+    #[error("the driver is still starting, or is busy with an earlier call")]
     NotSent,
 }
 
@@ -228,7 +228,7 @@ impl Driver {
             if end.at.elapsed() < pause {
                 return run.clone();
             }
-            tracing::warn!(why = end.why, "the driver has ended; restarting it");
+            tracing::warn!(why = end.why, "the driver has exited; restarting it");
             backoff = (pause * 2).clamp(MIN_BACKOFF, MAX_BACKOFF);
         }
         let began_at = std::time::Instant::now();
@@ -258,7 +258,10 @@ async fn greet(process: &Process, hello: Hello) -> Result<Greeting, CallError> {
     let value = ask(process, &Call::Hello(hello), Instant::now() + HELLO_WITHIN).await?;
     let greeting: Greeting = decode(process, value)?;
     if !versions.contains(&greeting.version) {
-        let why = format!("speaks version {}, and the agent only {versions:?}", greeting.version);
+        let why = format!(
+            "uses protocol version {}, but the agent supports only {versions:?}",
+            greeting.version
+        );
         return Err(CallError::Broken(why));
     }
     Ok(greeting)

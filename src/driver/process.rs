@@ -95,7 +95,9 @@ impl Process {
                 request["within_ms"] = json!(within.as_millis().max(1) as u64);
                 let _ = self.requests.send(format!("{request}\n"));
             }
-            Err(error) => self.kill(format!("cannot be sent its call: {error}")),
+            Err(error) => {
+                self.kill(format!("did not accept the call on its standard input: {error}"))
+            }
         }
         answer
     }
@@ -172,7 +174,7 @@ fn log(stderr: impl Read) -> Option<String> {
     while let Some(line) = read_line(&mut stderr, MAX_LOG_BYTES) {
         let line = String::from_utf8_lossy(line.trim_ascii_end()).into_owned();
         if !line.is_empty() {
-            tracing::info!(line, "the driver logs");
+            tracing::info!(line, "log output from the driver");
             last = Some(line);
         }
     }
@@ -218,10 +220,13 @@ impl Shared {
         while let Some(line) = read_line(&mut stdout, MAX_ANSWER_BYTES) {
             let Some((id, answer)) = parse_answer(&line) else {
                 let quoted = String::from_utf8_lossy(&line[..line.len().min(QUOTED_BYTES)]);
-                return format!("printed a line that is no answer: {:?}", quoted.trim_end());
+                return format!(
+                    "printed a line that is not a valid answer: {:?}",
+                    quoted.trim_end()
+                );
             };
             let Some(call) = self.calls.lock().open.remove(&id) else {
-                return format!("answered the id {id}, which no open call has");
+                return format!("answered with the id {id}, which matches no pending call");
             };
             let _ = call.send(answer);
         }

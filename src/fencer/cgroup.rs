@@ -90,7 +90,7 @@ fn sweep(parent: &Path) {
 
 /// The directory of this process's cgroup.
 fn own() -> io::Result<PathBuf> {
-    let missing = || io::Error::other("there is no cgroup of the second version");
+    let missing = || io::Error::other("cgroup v2 is not available");
     let mounts = fs::read_to_string("/proc/self/mountinfo")?;
     let groups = fs::read_to_string("/proc/self/cgroup")?;
     find(&mounts, &groups).ok_or_else(missing)

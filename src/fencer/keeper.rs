@@ -126,14 +126,14 @@ fn start_init(options: &Options) -> Result<(Report, Child, Option<Keeper>), Laun
     }
     if let Err(error) = cgroup::enter_own() {
         // The agent's limits then hold for fencer and database, too. No proof relies on the cgroup.
-        eprintln!("no cgroup of its own: {error}");
+        eprintln!("cannot create a cgroup for the fencer: {error}");
     }
     let (keeper, stdin) = match init.weak {
         Some(_) => (None, Stdio::null()),
         None => match Keeper::new() {
             Ok((keeper, line)) => (Some(keeper), OwnedFd::from(line).into()),
             Err(error) => {
-                eprintln!("no deadline in the kernel: {error}");
+                eprintln!("the kernel cannot enforce the fencer's deadline: {error}");
                 (None, Stdio::null())
             }
         },

@@ -90,7 +90,7 @@ pub enum RunError {
     #[error("the program cannot be started")]
     Exec(#[from] ExecError),
     /// The keeper of a container could not begin, or failed.
-    #[error("the keeper cannot run")]
+    #[error("the fencer's supervisor process cannot run")]
     Keeper(#[source] std::io::Error),
 }
 

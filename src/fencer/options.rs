@@ -55,7 +55,7 @@ pub struct Options {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OptionsError {
     /// The name of a stage did not come first.
-    #[error("the first word is container, launch, keep, trace, init or exec, not {0:?}")]
+    #[error("the first argument must be container, launch, keep, trace, init or exec, not {0:?}")]
     Stage(Option<OsString>),
     /// An argument that the fencer does not know.
     #[error("unknown argument {0:?}")]

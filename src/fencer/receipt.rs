@@ -92,10 +92,10 @@ impl Receipt {
 #[derive(Debug, thiserror::Error)]
 pub enum ReceiptError {
     /// The file is there but cannot be read.
-    #[error("the receipt cannot be read")]
+    #[error("cannot read the record of the last server stop")]
     Read(#[source] std::io::Error),
     /// It is not a receipt.
-    #[error("the receipt is damaged")]
+    #[error("the record of the last server stop is damaged")]
     Damaged(#[source] serde_json::Error),
 }
 

@@ -94,7 +94,9 @@ fn content(dir: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
 /// It cannot be read, or neither slot is whole: then nothing is known of what was written there.
 pub fn read(dir: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
     let Some(content) = content(dir, name)? else { return Ok(None) };
-    let damaged = || io::Error::new(ErrorKind::InvalidData, "neither of its two slots is whole");
+    let damaged = || {
+        io::Error::new(ErrorKind::InvalidData, "both copies of the record in the file are damaged")
+    };
     newest(&content).map(|slot| Some(slot.record.to_vec())).ok_or_else(damaged)
 }
 

@@ -126,7 +126,10 @@ impl Instance {
         let began_at = Instant::now();
         while !self.is_in(WaitIdOptions::EXITED) {
             if began_at.elapsed() > self.patience {
-                return Err(format!("the server still runs {:?} after SIGTERM", self.patience));
+                return Err(format!(
+                    "the server is still running {:?} after SIGTERM",
+                    self.patience
+                ));
             }
             tokio::time::sleep(POLL).await;
         }
@@ -143,7 +146,7 @@ impl Instance {
                     if seen.position.is_some()
                         && (seen.is_empty || seen.state == State::Loading) =>
                 {
-                    return Err(format!("{name} names a position while it is empty or loading"));
+                    return Err(format!("{name} reports a position while it is empty or loading"));
                 }
                 Ok(seen) if holds(&seen) => return Ok(seen),
                 Ok(seen) => serde_json::json!(seen).to_string(),
@@ -158,7 +161,7 @@ impl Instance {
             }
             if began_at.elapsed() > self.patience {
                 return Err(format!(
-                    "{name} did not {what} in {:?}; observe says: {last}",
+                    "{name} did not {what} within {:?}; the last observe returned: {last}",
                     self.patience
                 ));
             }

@@ -29,7 +29,7 @@ pub struct Check {
 /// Why a run has not passed.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    #[error("cannot get a temporary directory or a port")]
+    #[error("cannot create a temporary directory or find a free port")]
     Setup(#[from] std::io::Error),
     #[error("the driver fails the check {}: {why}", check.name)]
     Broken { check: Check, why: String },

@@ -52,12 +52,18 @@ fn refused<T>(result: Result<T, CallError>, otherwise: &str) -> Verdict {
 }
 
 async fn position(of: &Instance) -> Verdict<Place> {
-    of.observe().await?.position.ok_or_else(|| format!("{} has no position", of.hello.instance))
+    of.observe()
+        .await?
+        .position
+        .ok_or_else(|| format!("observe returns no position for {}", of.hello.instance))
 }
 
 async fn expect_closed(it: &Instance) -> Verdict {
     let name = &it.hello.instance;
-    ensure!(!it.observe().await?.is_open, "{name} reports that it is open");
+    ensure!(
+        !it.observe().await?.is_open,
+        "{name} reports is_open, but it should be closed to clients"
+    );
     refused(it.has("stray").await, &format!("{name} serves a client while it should be closed"))
 }
 
@@ -73,7 +79,11 @@ async fn expect_read_only(it: &Instance) -> Verdict {
 
 async fn start_closed(it: &mut Instance) -> Verdict<Observed> {
     let seen = it.start().await?;
-    ensure!(seen.upstream.is_none(), "{} starts with an upstream", it.hello.instance);
+    ensure!(
+        seen.upstream.is_none(),
+        "{} has an upstream right after its start, but should have none",
+        it.hello.instance
+    );
     expect_closed(it).await?;
     Ok(seen)
 }
@@ -92,9 +102,13 @@ impl Walk {
     pub async fn hello(&mut self) -> Verdict {
         for it in &self.all {
             let greeting = it.driver.greeting(self.patience).await.map_err(it.failed("hello"))?;
-            ensure!(!greeting.engine.is_empty(), "the engine has no name");
+            ensure!(!greeting.engine.is_empty(), "hello returns an empty engine name");
             let seen = it.driver.observe(self.patience).await.map_err(it.failed("observe"))?;
-            ensure!(seen.state == State::Down, "the state is {} before a start", json!(seen.state));
+            ensure!(
+                seen.state == State::Down,
+                "observe reports the state {} before the server was started",
+                json!(seen.state)
+            );
         }
         self.expect_pong(Pong::Refused, self.patience).await
     }
@@ -109,7 +123,10 @@ impl Walk {
     pub async fn read_only_start(&mut self) -> Verdict {
         let a = &self.all[A];
         expect_read_only(a).await?;
-        refused(a.driver.sync(0, self.patience).await, "sync succeeds on a standby")
+        refused(
+            a.driver.sync(0, self.patience).await,
+            "sync succeeds on a standby, but should fail",
+        )
     }
 
     pub async fn promote(&mut self) -> Verdict {
@@ -121,7 +138,10 @@ impl Walk {
             self.write(A).await?;
             let before = position(&self.all[A]).await?.end;
             self.sync(A, 0).await?;
-            ensure!(position(&self.all[A]).await?.end > before, "sync left the end at {before}");
+            ensure!(
+                position(&self.all[A]).await?.end > before,
+                "sync did not advance the end position from {before}"
+            );
         }
         Ok(())
     }
@@ -135,10 +155,16 @@ impl Walk {
         self.stop_drivers().await;
         let [a, b, _] = &self.all;
         let seen = a.observe().await?;
-        ensure!(seen.state == State::Primary && seen.is_open, "a is no longer an open primary");
+        ensure!(
+            seen.state == State::Primary && seen.is_open,
+            "instance a is no longer an open primary after its driver restarted"
+        );
         b.driver.follow(&a.address, false, self.patience).await.map_err(b.failed("follow"))?;
         let seen = b.observe().await?;
-        ensure!(a.feeds(&seen) && seen.is_open, "b no longer streams, or is closed");
+        ensure!(
+            a.feeds(&seen) && seen.is_open,
+            "instance b stopped streaming, or is closed to clients, after a repeated follow"
+        );
         self.write(A).await?;
         self.sync(A, 2).await
     }
@@ -146,12 +172,15 @@ impl Walk {
     pub async fn frozen_server(&mut self) -> Verdict {
         let [a, _, c] = &self.all;
         a.freeze().await;
-        refused(a.driver.observe(SHORT).await, "observe succeeds on a frozen server")?;
+        refused(
+            a.driver.observe(SHORT).await,
+            "observe succeeds although the server is suspended (SIGSTOP)",
+        )?;
         self.expect_pong(Pong::Silent, SHORT).await?;
         a.thaw();
         c.freeze().await;
         let count = a.driver.sync(2, SHORT).await.map_err(a.failed("sync"))?;
-        ensure!(count < 2, "sync counts a frozen standby");
+        ensure!(count < 2, "sync counts a standby that is suspended (SIGSTOP)");
         c.thaw();
         self.sync(A, 2).await
     }
@@ -161,12 +190,15 @@ impl Walk {
         let end = position(&self.all[A]).await?.end;
         ensure!(
             pledged.end <= end,
-            "c reports the end {}, beyond its primary's {end}",
+            "instance c reports the end position {}, which is beyond its primary's {end}",
             pledged.end
         );
         self.write(A).await?;
         self.sync(A, 1).await?;
-        ensure!(self.detached(C).await? == pledged, "the position of c has moved after detach");
+        ensure!(
+            self.detached(C).await? == pledged,
+            "the position of instance c changed after detach"
+        );
         expect_read_only(&self.all[C]).await?;
         self.expect_true_position(C).await
     }
@@ -175,7 +207,7 @@ impl Walk {
         self.write(A).await?;
         let a = &self.all[A];
         a.admit(false).await?;
-        refused(a.write("stray").await, "a client's session still writes after admit(false)")?;
+        refused(a.write("stray").await, "a client's session can still write after admit(false)")?;
         let last = position(a).await?;
         self.sync(A, 1).await?;
         self.all[A].kill();
@@ -198,7 +230,11 @@ impl Walk {
             let promoted = c.driver.promote(Some(&wanted), self.patience).await;
             refused(
                 promoted,
-                &format!("c is at {}, and accepts at_least {}", json!(own), json!(wanted)),
+                &format!(
+                    "instance c is only at {}, but accepts a promotion with at_least {}",
+                    json!(own),
+                    json!(wanted)
+                ),
             )?;
         }
         ensure!(position(c).await? == own, "a refused promotion has changed the position");
@@ -234,7 +270,12 @@ impl Walk {
     async fn expect_pong(&self, wanted: Pong, within: Duration) -> Verdict {
         let [a, b, _] = &self.all;
         let pong = b.driver.ping(&a.address, within).await.map_err(b.failed("ping"))?;
-        ensure!(pong == wanted, "a ping of a gives {} instead of {}", json!(pong), json!(wanted));
+        ensure!(
+            pong == wanted,
+            "pinging instance a returns {} instead of {}",
+            json!(pong),
+            json!(wanted)
+        );
         Ok(())
     }
 
@@ -244,9 +285,17 @@ impl Walk {
         let old = it.observe().await?.position;
         let promote = || it.driver.promote(old.as_ref(), self.patience);
         let fork = promote().await.map_err(it.failed("promote"))?;
-        ensure!(!self.histories.contains(&fork.history), "the history {} is reused", fork.history);
+        ensure!(
+            !self.histories.contains(&fork.history),
+            "promote reused the history {}, but must start a new one",
+            fork.history
+        );
         let (old_end, now) = (old.as_ref().map_or(0, |it| it.end), position(it).await?);
-        ensure!(fork.end >= old_end, "the fork {} is below the old end {old_end}", fork.end);
+        ensure!(
+            fork.end >= old_end,
+            "promote returned the fork position {}, which is before the old end position {old_end}",
+            fork.end
+        );
         ensure!(
             now.history == fork.history && now.end >= fork.end,
             "promote returned {}, but observe says {}",
@@ -254,8 +303,16 @@ impl Walk {
             json!(now)
         );
         let again = promote().await.map_err(it.failed("a repeated promote"))?;
-        ensure!(again == fork, "promote returned {}, and then {}", json!(fork), json!(again));
-        ensure!(it.observe().await?.state == State::Primary, "the state is not primary");
+        ensure!(
+            again == fork,
+            "promote returned {}, but a repeated promote returned {}",
+            json!(fork),
+            json!(again)
+        );
+        ensure!(
+            it.observe().await?.state == State::Primary,
+            "observe does not report the state primary after promote"
+        );
         self.histories.push(fork.history);
         expect_closed(it).await?;
         it.admit(true).await
@@ -271,7 +328,11 @@ impl Walk {
             self.histories.last() == Some(&after.history),
             "the history has changed without a promotion"
         );
-        ensure!(after.end > before.end, "a write left the end at {}", after.end);
+        ensure!(
+            after.end > before.end,
+            "a write did not advance the end position from {}",
+            after.end
+        );
         self.writes.push(Write { key, before, after: after.clone() });
         Ok(after)
     }
@@ -279,7 +340,7 @@ impl Walk {
     async fn sync(&self, nth: usize, wanted: u32) -> Verdict {
         let it = &self.all[nth];
         let count = it.driver.sync(wanted, self.patience).await.map_err(it.failed("sync"))?;
-        ensure!(count == wanted, "sync counts {count} standbys, and {wanted} stream");
+        ensure!(count == wanted, "sync counts {count} standbys, but {wanted} are streaming");
         Ok(())
     }
 
@@ -291,7 +352,7 @@ impl Walk {
         self.sync(primary, standbys.len() as u32).await?;
         for &nth in standbys {
             let has_all = |it: &Observed| it.position.as_ref().is_some_and(|it| it.end >= last.end);
-            self.all[nth].until("reach its primary's end", has_all).await?;
+            self.all[nth].until("catch up with its primary", has_all).await?;
             self.expect_complete(nth, &last).await?;
         }
         Ok(())
@@ -300,7 +361,7 @@ impl Walk {
     async fn detached(&self, nth: usize) -> Verdict<Place> {
         let it = &self.all[nth];
         let seen = it.driver.detach(self.patience).await.map_err(it.failed("detach"))?;
-        ensure!(seen.upstream.is_none(), "detach reports an upstream");
+        ensure!(seen.upstream.is_none(), "detach still reports an upstream");
         let place = position(it).await?;
         ensure!(
             seen.position.as_ref() == Some(&place),
@@ -326,17 +387,20 @@ impl Walk {
         let (name, own) = (&it.hello.instance, position(it).await?);
         ensure!(
             own.history == last.history && own.end >= last.end,
-            "{name} is at {} after a sync beyond {}",
+            "{name} is only at {}, although sync confirmed a position beyond {}",
             json!(own),
             json!(last)
         );
         expect_read_only(it).await?;
         for Write { key, .. } in &self.writes {
-            ensure!(it.has(key).await.map_err(it.failed("check_read"))?, "{name} lacks {key}");
+            ensure!(
+                it.has(key).await.map_err(it.failed("check_read"))?,
+                "{name} is missing the test key {key}"
+            );
         }
         for Write { key, .. } in &self.lost {
             let has = it.has(key).await.map_err(it.failed("check_read"))?;
-            ensure!(!has, "{name} still has {key}, which its primary lacks");
+            ensure!(!has, "{name} still has the test key {key}, which its primary does not have");
         }
         Ok(())
     }
@@ -347,16 +411,20 @@ impl Walk {
         let (name, seen) = (&it.hello.instance, it.observe().await?);
         for Write { key, before, after } in &self.writes {
             let has = it.has(key).await.map_err(it.failed("check_read"))?;
-            ensure!(!has || !seen.is_empty, "{name} is reported as empty, but has {key}");
+            ensure!(
+                !has || !seen.is_empty,
+                "{name} is reported as empty, but has the test key {key}"
+            );
             let own = seen.position.as_ref().filter(|it| it.history == after.history);
             let Some(&Place { end, .. }) = own else { continue };
             ensure!(
                 has || end < after.end,
-                "{name} reports the end {end}, but lacks the earlier {key}"
+                "{name} reports the end position {end}, but is missing {key}, which was written \
+                 before it"
             );
             ensure!(
                 !has || end > before.end,
-                "{name} reports the end {end}, but has the later {key}"
+                "{name} reports the end position {end}, but has {key}, which was written after it"
             );
         }
         Ok(())

@@ -50,12 +50,12 @@ async fn each_lie_fails_its_own_check() {
     tokio::join!(
         fails(liar("starts_open"), "closed_start", "serves a client"),
         fails(liar("starts_writable"), "read_only_start", "accepts a write"),
-        fails(liar("freezes_offset"), "moving_end", "left the end"),
-        fails(liar("invents_standbys"), "frozen_server", "counts a frozen standby"),
+        fails(liar("freezes_offset"), "moving_end", "did not advance the end"),
+        fails(liar("invents_standbys"), "frozen_server", "standby that is suspended"),
         fails(liar("overstates_position"), "detach", "beyond its primary"),
-        fails(liar("remembers_position"), "crash", "lacks the earlier"),
-        fails(liar("ignores_at_least"), "at_least", "accepts at_least"),
-        fails(liar("reuses_history"), "new_history", "is reused"),
+        fails(liar("remembers_position"), "crash", "written before it"),
+        fails(liar("ignores_at_least"), "at_least", "with at_least"),
+        fails(liar("reuses_history"), "new_history", "reused the history"),
     );
 }
 

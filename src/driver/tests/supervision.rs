@@ -34,8 +34,8 @@ async fn a_driver_that_crashes_hangs_or_prints_nonsense_is_killed_and_replaced()
         ("crash", LONG, "out of luck"),
         ("hang", SHORT, "did not answer"),
         ("garbage", LONG, "debugging"),
-        ("flood", LONG, "no answer"),
-        ("wrong_id", LONG, "no open call"),
+        ("flood", LONG, "not a valid answer"),
+        ("wrong_id", LONG, "no pending call"),
     ] {
         let driver = faulty();
         let first = process(&driver).await;

@@ -260,7 +260,7 @@ async fn unsupported_files_and_settings_are_refused_with_a_reason() {
     for (config, settings, part) in [
         (include.as_str(), json!({}), ":2: this driver does not support TLS"),
         ("cluster-enabled yes", json!({}), "cluster mode"),
-        ("rename-command CONFIG \"\"", json!({}), "another name"),
+        ("rename-command CONFIG \"\"", json!({}), "renaming this command"),
         ("include *.conf", json!({}), "wildcard"),
         ("", json!({ "tls": true }), "TLS"),
         ("", json!({ "password": "x" }), "unknown field `password`"),

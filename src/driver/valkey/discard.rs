@@ -89,7 +89,7 @@ pub fn keep_copy(
         let kept_count = server.settings.kept_copies.map_or(DEFAULT_KEPT_COPIES, usize::from);
         set_aside(dir, &name, is_persistent, kind)
             .and_then(|()| rotate(dir, kept_count))
-            .map_err(|error| Error::file("keep a copy in", dir, &error))?;
+            .map_err(|error| Error::file("save a copy in", dir, &error))?;
     }
     if kind == CopyKind::Discarded {
         server.write_note(KEPT, &info.fingerprint())?;

@@ -7,7 +7,7 @@ pub type Result<T = ()> = std::result::Result<T, Error>;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("the server does not listen")]
+    #[error("the server is not listening")]
     Down,
     #[error("the server does not respond")]
     Silent,

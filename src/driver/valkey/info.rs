@@ -21,7 +21,7 @@ impl Info {
         let words = ["INFO", "server", "memory", "persistence", "replication", "keyspace"];
         let info = Self::parse(&connection.text(&words)?);
         if info.text("role").is_empty() || info.text("master_replid").is_empty() {
-            return Err(Error::other("the server's INFO lacks its role or its replication id"));
+            return Err(Error::other("the server's INFO output has no role or no replication ID"));
         }
         Ok(info)
     }

@@ -101,7 +101,8 @@ fn review_configuration(server: &Server) -> Result<Vec<String>> {
             let (here, there) = (own.text(name), upstream.text(name));
             if here != there {
                 found.push(format!(
-                    "{name} is {here} here and {there} on the primary; a promotion may evict keys"
+                    "{name} is {here} here but {there} on the primary; this server may evict keys \
+                     if it is promoted"
                 ));
             }
         }
@@ -114,7 +115,8 @@ fn refusal(by: &str, mut connection: Connection, login: Option<(&str, &Path)>) -
     let (user, file) = login?;
     match authenticate(&mut connection, user, file).err()? {
         error if error.code() == Some("WRONGPASS") => Some(format!(
-            "{by} refuses the password in {}; add it to the user {user} with ACL SETUSER on each server",
+            "{by} refuses the password in {}; add it to the user {user} with ACL SETUSER on every \
+             server",
             file.display()
         )),
         Error::Other(why) => Some(why),
@@ -137,7 +139,9 @@ fn review_users(server: &Server, connection: &mut Connection) -> Result<Vec<Stri
             && connection.get("protected-mode")? == "yes"
         {
             found.push(
-                "protected mode refuses other hosts; give the default user a password".into(),
+                "protected mode refuses connections from other hosts; give the default user a \
+                 password"
+                    .into(),
             );
         }
         if rules.contains(&"off") || !is_default && own.contains(&Some(user)) {
@@ -155,7 +159,8 @@ fn review_users(server: &Server, connection: &mut Connection) -> Result<Vec<Stri
     if !administrators.is_empty() {
         let names = administrators.join(", ");
         found.push(format!(
-            "these users can change the server's role: {names}; give clients -@admin"
+            "these users can change the server's role: {names}; restrict client users with the \
+             ACL rule -@admin"
         ));
     }
     Ok(found)

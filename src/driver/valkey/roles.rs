@@ -70,7 +70,7 @@ pub fn detach(connection: &mut Connection) -> Result<Info> {
     replicate(connection, NO_UPSTREAM)?;
     let info = Info::read(connection)?;
     if info.is_loading() || info.is_primary() || info.upstream().is_some() {
-        return Err(Error::other("the server is not detached yet"));
+        return Err(Error::other("the server has not stopped replicating yet"));
     }
     Ok(info)
 }
@@ -104,7 +104,7 @@ fn require(position: Option<&Place>, at_least: Option<&Place>) -> Result {
     };
     let Place { history, end } = wanted;
     Err(Error::other(format!(
-        "the server {has}, and the promotion needs {end} of history {history}"
+        "the server {has}, but the promotion requires {end} of history {history}"
     )))
 }
 
@@ -152,7 +152,10 @@ fn begin_history(
     let after = mark(connection)?;
     let end = from.as_ref().map_or(before.number("master_repl_offset"), |it| it.end);
     if after.end <= end || after.history == before.text("master_replid") {
-        return Err(Error::other("the server has not continued its offset in a new history"));
+        return Err(Error::other(
+            "after the promotion, the server has no new replication ID, or its offset did not \
+             advance",
+        ));
     }
     let promotion = Promotion { from, fork: Place { history: after.history, end } };
     // A full disk must not stop a failover. Without the note, a repeated call fails its `at_least`.
@@ -172,7 +175,8 @@ fn create_backlog(server: &Server, connection: &mut Connection) -> Result {
     while !Info::read(connection)?.has_backlog() {
         if !pause(connection.deadline()) {
             return Err(Error::other(
-                "the server creates no backlog; the driver's user needs +psync",
+                "the server did not create a replication backlog; the driver's user needs the ACL \
+                 rule +psync",
             ));
         }
     }

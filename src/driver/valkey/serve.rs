@@ -36,7 +36,7 @@ pub fn serve() {
         let request: Value = serde_json::from_str(&line).unwrap_or_default();
         let (Some(id), Some(within_ms)) = (request["id"].as_u64(), request["within_ms"].as_u64())
         else {
-            eprintln!("ignoring a line that is no JSON object with `id` and `within_ms`");
+            eprintln!("ignoring a line that is not a JSON object with `id` and `within_ms`");
             continue;
         };
         let (valkey, deadline) =

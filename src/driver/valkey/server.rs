@@ -43,7 +43,9 @@ pub struct Server {
 impl Server {
     pub fn new(hello: Hello) -> Result<Self> {
         if !hello.versions.contains(&VERSION) {
-            return Err(Error::other(format!("this driver speaks only version {VERSION}")));
+            return Err(Error::other(format!(
+                "this driver supports only protocol version {VERSION}"
+            )));
         }
         if hello.settings.as_object().is_some_and(|it| it.keys().any(|key| key.starts_with("tls")))
         {
@@ -71,7 +73,10 @@ impl Server {
         }
         let socket = hello.run_dir.join("valkey.sock");
         if socket.as_os_str().len() > MAX_SOCKET_BYTES {
-            return Err(Error::other(format!("{} is too long for a socket", socket.display())));
+            return Err(Error::other(format!(
+                "{} is too long for a Unix socket path",
+                socket.display()
+            )));
         }
         Ok(Self { hello, settings, socket, accepted: Mutex::default() })
     }
@@ -146,5 +151,5 @@ pub fn authenticate(connection: &mut Connection, user: &str, file: &Path) -> Res
 fn read_password(file: &Path) -> Result<String> {
     let text = fs::read_to_string(file).map_err(|error| Error::file("read", file, &error))?;
     let password = text.lines().next().filter(|it| !it.is_empty()).map(str::to_owned);
-    password.ok_or_else(|| Error::other(format!("{} has no password", file.display())))
+    password.ok_or_else(|| Error::other(format!("{} contains no password", file.display())))
 }

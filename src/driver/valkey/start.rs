@@ -108,9 +108,9 @@ fn refuse_unsupported(file: &Path, depth: usize) -> Result {
             "rdma-port" if first != "0" => "RDMA",
             "cluster-enabled" if first != "no" => "cluster mode",
             "rename-command" if NEEDED_COMMANDS.split(' ').any(|it| it == first) => {
-                "another name for this command"
+                "renaming this command"
             }
-            "include" if depth == MAX_INCLUDE_DEPTH => "includes that are nested so deeply",
+            "include" if depth == MAX_INCLUDE_DEPTH => "includes that are nested this deeply",
             "include" if !first.starts_with('/') || rest.contains(['*', '?', '[']) => {
                 "an include with a relative path or a wildcard"
             }

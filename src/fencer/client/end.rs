@@ -25,19 +25,19 @@ const LOOK_AGAIN: Duration = Duration::from_millis(2);
 #[derive(Debug, thiserror::Error)]
 pub enum EndError {
     /// The signal could not be sent.
-    #[error("the init could not be killed")]
+    #[error("cannot kill the fencer")]
     Signal(#[source] io::Error),
     /// Its end was not seen in time: a process hangs in the kernel. Wait again.
-    #[error("the end was not seen within {0:?}")]
+    #[error("the fencer's processes did not exit within {0:?}")]
     NotSeen(Duration),
     /// A file of the state directory could not be read or written.
     #[error("the state directory cannot be used")]
     State(#[source] io::Error),
     /// The last receipt is damaged.
-    #[error("the last receipt cannot be used")]
+    #[error("the fencer's record of the last server stop cannot be used")]
     Receipt(#[from] ReceiptError),
     /// No init ever ran there.
-    #[error("no fencer ever ran on this state directory")]
+    #[error("no fencer has ever run with this state directory")]
     NoRecord,
 }
 

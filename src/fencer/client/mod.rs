@@ -85,22 +85,22 @@ pub enum ClientError {
         source: io::Error,
     },
     /// Launch: one lives there already. Attach to it.
-    #[error("a fencer already lives on this state directory")]
+    #[error("a fencer is already running with this state directory")]
     AlreadyRunning,
     /// Launch: it could not begin.
-    #[error("the fencer did not begin: {0}")]
+    #[error("the fencer did not start: {0}")]
     NotLaunched(String),
     /// It did not answer in time: its heartbeat has stopped.
     #[error("the fencer did not answer within {0:?}")]
     Silent(Duration),
     /// The connection ended.
-    #[error("the connection to the fencer ended")]
+    #[error("the connection to the fencer was closed")]
     Lost(#[source] io::Error),
     /// It answered what it should not.
-    #[error("the fencer's answer was not understood: {0}")]
+    #[error("unexpected answer from the fencer: {0}")]
     Strange(String),
     /// It refused; nothing has changed.
-    #[error("the fencer refused")]
+    #[error("the fencer refused the request")]
     Refused(#[from] Refusal),
     /// A system call on this side failed.
     #[error("{step}")]
@@ -140,8 +140,9 @@ impl Fencer {
         let args: Vec<OsString> = launch.options.at(crate::Stage::Launch).args();
         let mut command = Command::new(&launch.program);
         command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
-        let mut child = crate::capability::lend(|| command.spawn())
-            .map_err(|source| ClientError::Step { step: "start of the launcher", source })?;
+        let mut child = crate::capability::lend(|| command.spawn()).map_err(|source| {
+            ClientError::Step { step: "cannot start the fencer's launcher", source }
+        })?;
         let stdout = child.stdout.take().expect("it was asked for");
         // Longer than the launcher's own bound, so that its reason is heard.
         let report = read_report(stdout, READY_WITHIN + Duration::from_secs(2));
@@ -163,7 +164,10 @@ impl Fencer {
             }
             Ok(Report::AlreadyRunning) => Err(ClientError::AlreadyRunning),
             Ok(Report::Failed { why }) => Err(ClientError::NotLaunched(why)),
-            Err(source) => Err(ClientError::Step { step: "report of the launcher", source }),
+            Err(source) => Err(ClientError::Step {
+                step: "cannot read the report of the fencer's launcher",
+                source,
+            }),
         }
     }
 
@@ -205,12 +209,13 @@ impl Fencer {
     /// The kernel has kept which process began to listen, so no file has to be believed.
     fn who_listens(line: &Line) -> Result<(Pid, OwnedFd), ClientError> {
         let step = |step| move |source| ClientError::Step { step, source };
-        let peer = getsockopt(line.stream(), PeerCredentials)
-            .map_err(|e| step("credentials of the fencer")(e.into()))?;
+        let peer = getsockopt(line.stream(), PeerCredentials).map_err(|e| {
+            step("cannot read the peer credentials of the fencer's socket")(e.into())
+        })?;
         let pid = Pid::from_raw(peer.pid())
             .ok_or_else(|| ClientError::Strange("it is in another PID namespace".into()))?;
         let pidfd = pidfd_open(pid, PidfdFlags::empty())
-            .map_err(|e| step("pidfd of the fencer")(e.into()))?;
+            .map_err(|e| step("cannot open a pidfd for the fencer")(e.into()))?;
         // The listener still lives, so the number was still its own when the pidfd was opened.
         line.check_alive()?;
         Ok((pid, pidfd))
@@ -219,15 +224,19 @@ impl Fencer {
     /// Finds a fencer by its record, if it has been frozen for so long that its queue is full.
     fn who_is_recorded(state_dir: &Path) -> Result<(Pid, OwnedFd), ClientError> {
         let step = |step| move |source| ClientError::Step { step, source };
-        let unknown = || ClientError::Strange("a full queue, and no record of it".into());
+        let unknown = || {
+            ClientError::Strange(
+                "its connection queue is full, and its process is not recorded".into(),
+            )
+        };
         let record = disk::read_init(state_dir)
-            .map_err(step("record of the fencer"))?
+            .map_err(step("cannot read the fencer's process record"))?
             .ok_or_else(unknown)?;
         let pid = Pid::from_raw(record.pid).ok_or_else(unknown)?;
         let pidfd = pidfd_open(pid, PidfdFlags::empty())
-            .map_err(|e| step("pidfd of the fencer")(e.into()))?;
+            .map_err(|e| step("cannot open a pidfd for the fencer")(e.into()))?;
         // It exists after the opening, so the number was its own at the opening.
-        if !record.exists().map_err(step("record of the fencer"))? {
+        if !record.exists().map_err(step("cannot read the fencer's process record"))? {
             return Err(unknown());
         }
         Ok((pid, pidfd))
@@ -312,7 +321,9 @@ impl Fencer {
 
     fn ask_status(&mut self, request: &Request) -> Result<Status, ClientError> {
         let status = self.ask(request)?;
-        status.ok_or_else(|| ClientError::Strange("an end that was not asked for".into()))
+        status.ok_or_else(|| {
+            ClientError::Strange("it is exiting, although the agent did not request that".into())
+        })
     }
 
     /// The heartbeat: answered from the fencer's main loop, or not at all.

@@ -86,7 +86,7 @@ fn answer(stream: &UnixStream, fencer: Nonce) -> io::Result<()> {
 fn obey(call: Call, own: Nonce) -> io::Result<Option<OwnedFd>> {
     let process = |fencer, pid: i32| {
         let pid = Pid::from_raw(pid.max(0)).filter(|_| fencer == own);
-        pid.ok_or_else(|| io::Error::other("that is no process of this container"))
+        pid.ok_or_else(|| io::Error::other("the process does not belong to this container"))
     };
     match call {
         Call::Proc => Ok(Some(File::open("/proc")?.into())),
@@ -145,9 +145,9 @@ impl Container {
     fn open(&self, what: Call) -> io::Result<OwnedFd> {
         match call(&self.socket, what)? {
             (fencer, _) if fencer != self.fencer => {
-                Err(io::Error::other("the container has ended"))
+                Err(io::Error::other("the container has exited"))
             }
-            (_, file) => file.ok_or_else(|| io::Error::other("the descriptor did not arrive")),
+            (_, file) => file.ok_or_else(|| io::Error::other("the file descriptor did not arrive")),
         }
     }
 }

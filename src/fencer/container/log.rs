@@ -33,7 +33,7 @@ pub(super) fn copy(path: &Path) -> io::Result<()> {
                 Err(_) if has_failed => {}
                 Err(error) => {
                     has_failed = true;
-                    eprintln!("cannot copy or shorten {}: {error}", path.display());
+                    eprintln!("cannot copy or truncate {}: {error}", path.display());
                 }
             }
             std::thread::sleep(LOOK_AGAIN);

@@ -70,10 +70,15 @@ pub(crate) fn await_lock(dir: &Path, signals: &SignalFd) -> io::Result<File> {
             return Ok(lock);
         }
         if !std::mem::replace(&mut is_said, true) {
-            eprintln!("processes of another fencer still use {}; waiting for them", dir.display());
+            eprintln!(
+                "processes of another fencer are still using {}; waiting for them to exit",
+                dir.display()
+            );
         }
         if signals.read_signal()?.is_some_and(|it| is_stop_signal(it.ssi_signo)) {
-            return Err(io::Error::other("the container stops, and another fencer has the lock"));
+            return Err(io::Error::other(
+                "the container is stopping, and another fencer holds the lock",
+            ));
         }
         std::thread::sleep(LOCK_AGAIN);
     }

@@ -53,8 +53,8 @@ pub(crate) fn settle(dir: &Path, lock: &File, fencer: Nonce) -> io::Result<()> {
     if let Some(predecessor) = predecessor {
         if proof == Proof::Weak {
             eprintln!(
-                "an earlier fencer ran in another boot or on another copy of this volume; its end \
-                 is not proven here"
+                "an earlier fencer ran before a reboot, on another host or on another copy of \
+                 this volume; this fencer cannot prove that it has stopped"
             );
         }
         if last.as_ref().is_none_or(|it| (it.fencer, it.proof) != (predecessor, proof)) {

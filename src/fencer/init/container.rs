@@ -22,8 +22,13 @@ const AGENT_WITHIN_US: u64 = 1_000_000;
 pub(crate) fn run(options: &Options) -> Result<(), InitError> {
     let mut init = begin(options, read_signals()?)?;
     match &init.untraced {
-        None => eprintln!("the fencer is armed, with a kernel deadline"),
-        Some(why) => eprintln!("the fencer is weak: {why}"),
+        None => eprintln!(
+            "the fencer is armed: the kernel kills the server if the fencer dies or its deadline \
+             passes"
+        ),
+        Some(why) => {
+            eprintln!("the fencer is weak, so it cannot guarantee that the server stops: {why}")
+        }
     }
     let ended = init.serve();
     if ended.is_ok() {
@@ -41,14 +46,17 @@ fn begin(options: &Options, signals: SignalFd) -> Result<Init<'_>, InitError> {
     let step = |step| move |source: io::Error| InitError::Step { step, source };
     let _ = rustix::thread::set_name(NAME);
     let dir = &options.state_dir;
-    start::check_alone().map_err(step("the container is not its own"))?;
-    let lock = start::await_lock(dir, &signals).map_err(step("lock of the state directory"))?;
-    let nonce = random().map_err(step("random number"))?;
-    succession::settle(dir, &lock, nonce).map_err(step("record of the last fencer"))?;
-    let (line, untraced) = start::keeper(options, nonce).map_err(step("start of the keeper"))?;
+    start::check_alone().map_err(step("the fencer needs a container of its own"))?;
+    let lock = start::await_lock(dir, &signals).map_err(step("cannot lock the state directory"))?;
+    let nonce = random().map_err(step("cannot get a random number"))?;
+    succession::settle(dir, &lock, nonce)
+        .map_err(step("cannot process the previous fencer's record"))?;
+    let (line, untraced) = start::keeper(options, nonce)
+        .map_err(step("cannot start the process that enforces the deadline"))?;
     let processes = Processes::of_container();
-    rights::keep_only(rights::init_keeps()).map_err(step("giving up capabilities"))?;
-    let kernel = Kernel::of_container(line).map_err(step("deadline in the kernel"))?;
+    rights::keep_only(rights::init_keeps()).map_err(step("cannot drop capabilities"))?;
+    let kernel =
+        Kernel::of_container(line).map_err(step("cannot set up the kernel's deadline timer"))?;
     let mut init = Init::new(options, nonce, processes, kernel, signals, lock)?;
     init.untraced = untraced;
     init.open_watchdog()?;

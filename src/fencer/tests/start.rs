@@ -204,7 +204,7 @@ fn fencer_and_program_have_a_cgroup_each_which_is_gone_after_them() {
     let rig = Rig::new("cgroup");
     let mut fencer = rig.launch();
     let log = std::fs::read_to_string(rig.options.state_dir.join("fencer.log")).unwrap_or_default();
-    if let Some(why) = log.lines().find(|line| line.starts_with("no cgroup of its own")) {
+    if let Some(why) = log.lines().find(|line| line.starts_with("cannot create a cgroup")) {
         eprintln!("NOT RUN: {why}");
         return;
     }
