@@ -281,7 +281,11 @@ impl Kube {
         if object::annotation(pod, annotation) != version {
             let patch = json!({ "metadata": { "annotations": { annotation: version } } });
             if let Err(error) = self.patch(POD, name(pod), patch).await {
-                tracing::debug!(%error, "cannot annotate a pod; its files follow within two minutes");
+                tracing::debug!(
+                    %error,
+                    "cannot annotate a pod; its mounted files will still be updated within two \
+                     minutes"
+                );
             }
         }
     }
@@ -302,7 +306,11 @@ impl Kube {
         let events = watcher(self.api(kind), watcher::Config::default().labels(selector));
         let logged = move |event: watcher::Result<_>| {
             if let Err(error) = &event {
-                tracing::warn!(kind = kind.kind, %error, "a watch failed; retrying");
+                tracing::warn!(
+                    kind = kind.kind,
+                    %error,
+                    "a watch on the Kubernetes API failed; retrying"
+                );
             }
             std::future::ready(event.ok())
         };
@@ -371,7 +379,8 @@ fn refuse_foreign(present: Option<Value>, wanted: &Value) -> Result<()> {
         return Ok(());
     }
     Err(Error::other(format!(
-        "metadata.name: the {} {} belongs to something else; remove it, or use another name",
+        "metadata.name: the {} {} already exists and belongs to another resource; delete it, or \
+         use a different name",
         object::text(wanted, "/kind"),
         name(wanted)
     )))

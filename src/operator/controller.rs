@@ -40,24 +40,24 @@ const FOLLOWED: [Kind; 11] = [
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// The image of a new resource that names none
+    /// Default image for new resources that do not specify one
     #[arg(long, env = "REGENT_IMAGE")]
     image: String,
     /// Watch only these namespaces [default: all]
     #[arg(long = "namespace", env = "REGENT_NAMESPACES", value_delimiter = ',')]
     namespaces: Vec<String>,
-    /// The RoleBinding that gives the operator its rights in each watched namespace
+    /// The RoleBinding that gives the operator its permissions in every watched namespace
     #[arg(long)]
     role_binding: Option<String>,
     #[command(flatten)]
     defaults: Defaults,
-    /// The namespace of the Lease [default: that of the pod or of the kubeconfig]
+    /// Namespace of the leader election Lease [default: the pod's or the kubeconfig's]
     #[arg(long, env = "POD_NAMESPACE")]
     lease_namespace: Option<String>,
-    /// The name of this process in the Lease [default: a random one]
+    /// Name of this process in the leader election Lease [default: a random name]
     #[arg(long, env = "POD_NAME")]
     identity: Option<String>,
-    /// The address of /healthz, /readyz and /metrics
+    /// Listen address for /healthz, /readyz and /metrics
     #[arg(long, default_value = "0.0.0.0:8080")]
     health: SocketAddr,
 }
@@ -96,13 +96,18 @@ pub async fn run(args: Args) -> Result<()> {
     }
     let lead = async {
         loop {
-            tracing::info!(namespace = home, "waiting for the Lease");
+            tracing::info!(
+                namespace = home,
+                "waiting to acquire the operator's leader election Lease"
+            );
             context.metrics.is_leader.store(false, Relaxed);
             let since = election.acquire().await;
             context.metrics.is_leader.store(true, Relaxed);
-            tracing::info!("holding the Lease; reconciling");
+            tracing::info!("acquired the leader election Lease; starting to reconcile");
             tokio::select! {
-                () = election.hold(since) => tracing::warn!("cannot renew the Lease; stopping all work"),
+                () = election.hold(since) => tracing::warn!(
+                    "cannot renew the leader election Lease; stopping all work"
+                ),
                 _ = join_all(duties(&kube, &namespaces, &context)) => {}
             }
         }

@@ -11,7 +11,7 @@ const UID_RANGE: &str = "openshift.io/sa.scc.uid-range";
 
 #[derive(clap::Args, Default)]
 pub struct Defaults {
-    /// A pull secret of each pod. Each namespace needs a Secret of this name
+    /// Image pull secret for all pods. Every namespace needs a Secret with this name
     #[arg(long = "image-pull-secret")]
     pull_secrets: Vec<String>,
     /// Run pods with the first user id that OpenShift assigns to their namespace

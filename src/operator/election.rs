@@ -39,7 +39,10 @@ impl Election {
             match self.take().await {
                 Ok(true) => return asked_at,
                 Ok(false) => {}
-                Err(error) => tracing::warn!(%error, "cannot write the Lease; retrying"),
+                Err(error) => tracing::warn!(
+                    %error,
+                    "cannot write the leader election Lease; retrying"
+                ),
             }
             sleep(RETRY).await;
         }

@@ -6,9 +6,9 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("the API server: {}", describe(.0))]
+    #[error("error from the Kubernetes API server: {}", describe(.0))]
     Kube(Box<kube::Error>),
-    #[error("the nodes: {0}")]
+    #[error("a request to the coordinators failed: {0}")]
     Call(Box<CallError>),
     #[error("{0}")]
     Other(String),

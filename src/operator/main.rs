@@ -37,10 +37,10 @@ use error::{Error, Result};
 #[derive(Parser)]
 #[command(version)]
 struct Args {
-    /// The least important level of the log: error, warn, info, debug or trace
+    /// Minimum log level: error, warn, info, debug or trace
     #[arg(long, global = true, env = "REGENT_LOG", default_value = "info")]
     log: LevelFilter,
-    /// The format of the log, which goes to standard output
+    /// Format of the log, which is written to standard output
     #[arg(long, global = true, default_value = "text")]
     log_format: LogFormat,
     #[command(subcommand)]
@@ -55,13 +55,13 @@ enum LogFormat {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Reconcile the resources Coordinator and Postgres
+    /// Run the operator, which reconciles Coordinator and Postgres resources
     Run(controller::Args),
-    /// Copy the routes of one Coordinator into EndpointSlices
+    /// Run a router, which keeps EndpointSlices in line with the routes of one Coordinator
     Router(router::Args),
     /// Print the CustomResourceDefinitions as JSON
     Crds {
-        /// Print only this one, and no List
+        /// Print only this definition, instead of a List of all definitions
         kind: Option<Definition>,
     },
 }

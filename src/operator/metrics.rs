@@ -48,16 +48,21 @@ impl Metrics {
             }
         };
         let leads = vec![(String::new(), u8::from(self.is_leader.load(Relaxed)).into())];
-        family("leader_flag", "gauge", "1 while this process holds the Lease", leads);
+        family(
+            "leader_flag",
+            "gauge",
+            "1 while this process holds the leader election Lease",
+            leads,
+        );
         let passes = self.passes.lock().clone();
         let counts = passes.iter().map(|(labels, it)| (labels.clone(), it.0 as f64)).collect();
-        family("reconciliations_total", "counter", "Reconciliations that have ended", counts);
+        family("reconciliations_total", "counter", "Number of finished reconciliations", counts);
         let times =
             passes.iter().map(|(labels, it)| (labels.clone(), it.1.as_secs_f64())).collect();
         family(
             "reconciliation_seconds_total",
             "counter",
-            "The time of those reconciliations",
+            "Total time spent in finished reconciliations, in seconds",
             times,
         );
         let mut flags = Vec::new();

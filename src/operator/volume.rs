@@ -15,7 +15,8 @@ pub enum Resize {
     Refused(String),
 }
 
-const REPLACE: &str = "delete one claim after the other, and each is replaced";
+const REPLACE: &str =
+    "delete the PersistentVolumeClaims one at a time, and the operator replaces each";
 
 fn request(claim: &Value) -> &str {
     text(claim, "/spec/resources/requests/storage")
@@ -48,7 +49,10 @@ pub fn is_misfit(claim: &Value, storage: &Storage) -> bool {
 /// For a bound claim that keeps a former value. The text follows the name of the field `storage`.
 pub fn kept_value(claim: &Value, storage: &Storage) -> Option<String> {
     let (field, value) = fixed_difference(claim, storage)?;
-    Some(format!("{field}: the claim {} keeps {value:?}; {REPLACE}", name(claim)))
+    Some(format!(
+        "{field}: the PersistentVolumeClaim {} cannot be changed from {value:?}; {REPLACE}",
+        name(claim)
+    ))
 }
 
 /// `Ok(true)`: the request must change. Since Kubernetes 1.34 it may fall, while it exceeds the capacity.
@@ -60,10 +64,11 @@ fn judge(claim: &Value, size: &str) -> Result<bool, String> {
     let name = name(claim);
     Err(if bytes(requested) > bytes(capacity) {
         format!(
-            "the claim {name} asks for {requested}, and can only return to more than {capacity}"
+            "the PersistentVolumeClaim {name} requests {requested}, which can only be reduced to \
+             a size above {capacity}"
         )
     } else {
-        format!("the claim {name} cannot shrink; set it back to {requested}")
+        format!("the PersistentVolumeClaim {name} cannot shrink; set the size back to {requested}")
     })
 }
 
@@ -84,8 +89,12 @@ pub async fn resize(kube: &Kube, claim: &Value, size: &str) -> Result<Option<Res
         }
     }
     let grows = bytes(text(claim, "/status/capacity/storage")) < bytes(size);
-    let waits =
-        || Resize::Waits(format!("the volume of the claim {} has not grown yet", name(claim)));
+    let waits = || {
+        Resize::Waits(format!(
+            "the volume of the PersistentVolumeClaim {} has not been expanded yet",
+            name(claim)
+        ))
+    };
     Ok(grows.then(waits))
 }
 
@@ -103,7 +112,7 @@ mod tests {
         let mut claim = workload::claim(json!({}), &storage("20Ti", None));
         claim["status"]["capacity"]["storage"] = "1Gi".into();
         assert_eq!([judge(&claim, "20Gi"), judge(&claim, "20480Gi")], [Ok(true), Ok(false)]);
-        assert!(judge(&claim, "1Gi").is_err_and(|it| it.contains("more than 1Gi")));
+        assert!(judge(&claim, "1Gi").is_err_and(|it| it.contains("above 1Gi")));
         claim["status"]["capacity"]["storage"] = "20Ti".into();
         assert!(judge(&claim, "20Gi").is_err_and(|it| it.contains("cannot shrink")));
     }

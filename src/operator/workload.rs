@@ -153,7 +153,9 @@ pub fn refusal(deployment: &Value) -> Option<String> {
     let is_failure = |it: &&Value| it["type"] == "ReplicaFailure" && it["status"] == "True";
     let failure = items(deployment, "/status/conditions").iter().find(is_failure)?;
     let (name, why) = (name(deployment), text(failure, "/message"));
-    Some(format!("{name} gets no pod: {why}; correct the namespace's quota, LimitRange or policy"))
+    Some(format!(
+        "cannot create a pod for {name}: {why}; correct the namespace's quota, LimitRange or policy"
+    ))
 }
 
 /// With [`container_security`] it meets the standard `restricted`.

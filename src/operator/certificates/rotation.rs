@@ -39,7 +39,10 @@ pub async fn maintain(kube: &Kube, of: &Coordinator, about: &Value) -> Result<Ro
         None => create(kube, of, about, leaves.iter().copied().find_map(Files::read)).await?,
     };
     let damaged = || {
-        Error::other(format!("spec.certificates: restore or delete the damaged {}", name(&secret)))
+        Error::other(format!(
+            "spec.certificates: the Secret {} is damaged; restore or delete it",
+            name(&secret)
+        ))
     };
     let mut authority = Authority::read(&secret).ok_or_else(damaged)?;
     let pods = renew(kube, of, &leaves).await?;
@@ -72,10 +75,10 @@ pub async fn maintain(kube: &Kube, of: &Coordinator, about: &Value) -> Result<Ro
 
 fn describe(step: Step) -> &'static str {
     match step {
-        Step::Begin => "step 1 of 3: adding the new authority to ca.crt",
-        Step::Switch => "step 2 of 3: issuing all certificates from the new authority",
-        Step::Finish => "step 3 of 3: removing the old authority from ca.crt",
-        Step::Idle => "the rotation is complete",
+        Step::Begin => "step 1 of 3: adding the new CA to ca.crt",
+        Step::Switch => "step 2 of 3: reissuing all certificates from the new CA",
+        Step::Finish => "step 3 of 3: removing the old CA from ca.crt",
+        Step::Idle => "the CA rotation is complete",
     }
 }
 
@@ -99,7 +102,7 @@ async fn create(
             about,
             true,
             "AuthorityLost",
-            "the authority's Secret is gone; rotating to a new one",
+            "the Secret of the certificate authority is missing; rotating to a new CA",
         )
         .await?;
     }

@@ -85,7 +85,7 @@ pub async fn ensure(
     if of.spec.issuer_ref.is_some() {
         let wanted = json!({ "metadata": metadata, "spec": certificate_spec(of, request) });
         kube.apply(CERTIFICATE, wanted).await.map_err(|error| match error.code() {
-            Some(404) => Error::other("spec.issuerRef: install cert-manager"),
+            Some(404) => Error::other("spec.issuerRef requires cert-manager; install it"),
             _ => error,
         })?;
         return Ok(present.filter(|it| {

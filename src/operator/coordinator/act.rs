@@ -28,26 +28,32 @@ impl Pass<'_> {
             Step::CreateClaim => {
                 let new = manifests::claim(self.of, slot, &self.kube.list(CLAIM, "").await?);
                 let new = self.kube.create(CLAIM, new).await?;
-                ("ClaimCreated", format!("created the claim {}", object::name(&new)))
+                (
+                    "ClaimCreated",
+                    format!("created the PersistentVolumeClaim {}", object::name(&new)),
+                )
             }
             Step::Found => {
                 self.assign(slot, claim(), FOUNDER).await?;
-                ("Bootstrapping", "no earlier data exists; beginning a new cluster".into())
+                ("Bootstrapping", "no earlier data exists; bootstrapping a new cluster".into())
             }
             Step::Add => return self.add(facts, slot, claim()).await,
             Step::MarkJoined => return self.annotate(claim(), json!({ JOINED: "true" })).await,
             Step::Promote => {
                 self.client("admin", facts).await?.promote_member(member()).await?;
-                ("MemberAdded", format!("node {} has caught up, and votes now", member()))
+                (
+                    "MemberAdded",
+                    format!("coordinator {} has caught up and is now a voting member", member()),
+                )
             }
             Step::Remove => {
                 self.client("admin", facts).await?.remove_member(member()).await?;
                 let why = if slot.is_wanted {
-                    "it lost its claim or its address"
+                    "it lost its PersistentVolumeClaim or its address"
                 } else {
-                    "spec.nodes is lower"
+                    "spec.nodes was reduced"
                 };
-                ("MemberRemoved", format!("removed node {}, because {why}", member()))
+                ("MemberRemoved", format!("removed coordinator {}, because {why}", member()))
             }
             Step::Restart => {
                 self.kube
@@ -58,19 +64,28 @@ impl Pass<'_> {
                     .await?;
                 let pod = slot.pod.as_ref().expect("the step is planned for a pod");
                 self.kube.delete(POD, &pod.object).await?;
-                ("Restarting", "the pod differs from the resource; restarting it".into())
+                (
+                    "Restarting",
+                    "the pod does not match the Coordinator's spec; restarting the pod".into(),
+                )
             }
             Step::Retire(flaw) => return self.retire(claim(), flaw).await,
             Step::DeleteClaim => {
                 self.kube.delete(CLAIM, &claim().object).await?;
                 (
                     "ClaimDeleted",
-                    format!("spec.nodes is lower; deleted the claim {}", claim().name()),
+                    format!(
+                        "spec.nodes was reduced; deleted the PersistentVolumeClaim {}",
+                        claim().name()
+                    ),
                 )
             }
             Step::Stop => {
                 self.stop(slot).await?;
-                ("NodeStopped", "the node has no usable claim; deleted its pod".into())
+                (
+                    "NodeStopped",
+                    "the coordinator has no usable PersistentVolumeClaim; deleted its pod".into(),
+                )
             }
             Step::DeleteService => return self.delete_all(SERVICE, slot).await,
         };
@@ -123,14 +138,18 @@ impl Pass<'_> {
 
     async fn retire(&self, claim: &Claim, flaw: Flaw) -> Result<()> {
         let why = match flaw {
-            Flaw::Copy => "it is a copy, and may lack entries that its node has acknowledged",
-            Flaw::Wiped => "its volume has lost the log",
-            Flaw::Quarantined => "its node is quarantined",
-            Flaw::NoMember => "its node is not a member",
+            Flaw::Copy => {
+                "it is a copy, and may be missing Raft log entries that its coordinator has \
+                 acknowledged"
+            }
+            Flaw::Wiped => "its volume has lost the Raft log",
+            Flaw::Quarantined => "its coordinator is quarantined",
+            Flaw::NoMember => "its coordinator is not a member of the cluster",
             Flaw::Deleted => "it is being deleted",
         };
         self.annotate(claim, json!({ RETIRED: why })).await?;
-        let message = format!("the claim {} is not used any more: {why}", claim.name());
+        let message =
+            format!("the PersistentVolumeClaim {} is no longer used: {why}", claim.name());
         self.kube.event(self.object, flaw != Flaw::Deleted, "ClaimRetired", &message).await
     }
 

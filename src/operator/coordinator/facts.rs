@@ -122,20 +122,22 @@ fn failure(pod: &Value, now: i64) -> Option<String> {
         None
     } else if waits.contains("Image") {
         Some(format!(
-            "spec.image: the pod {name} cannot get {}",
+            "spec.image: the pod {name} cannot pull {}",
             text(pod, "/spec/containers/0/image")
         ))
     } else if !["", "ContainerCreating", "PodInitializing"].contains(&waits)
         || container["state"]["terminated"]["exitCode"].as_i64().is_some_and(|code| code != 0)
     {
         Some(format!(
-            "the pod {name} fails; see its log, and delete its claim if the volume is damaged"
+            "the pod {name} is failing; see its log, and delete its PersistentVolumeClaim if the \
+             volume is damaged"
         ))
     } else {
         let refusal =
             items(pod, "/status/conditions").iter().find(|it| it["reason"] == "Unschedulable")?;
         let is_late = now - created.as_second() > SCHEDULED_WITHIN_SECONDS;
-        is_late.then(|| format!("the pod {name} finds no worker: {}", text(refusal, "/message")))
+        is_late
+            .then(|| format!("the pod {name} cannot be scheduled: {}", text(refusal, "/message")))
     }
 }
 
@@ -225,5 +227,8 @@ pub fn earlier_data(coordinator: &str, claims: &[Value]) -> Option<String> {
             && !claim.is_copy;
         !is_new && (is_named || object::label(object, object::COORDINATOR_LABEL) == coordinator)
     };
-    claims.iter().find(is_evidence).map(|it| format!("the claim {}", object::name(it)))
+    claims
+        .iter()
+        .find(is_evidence)
+        .map(|it| format!("the PersistentVolumeClaim {}", object::name(it)))
 }

@@ -49,7 +49,7 @@ pub async fn connect(context: &Context, kube: &Kube, name: &str) -> Result<Link>
     let coordinator = Coordinator::read(found.ok_or_else(missing)?)?;
     let formed = coordinator.status.as_ref().filter(|it| it.cluster_id.is_some());
     let Some(endpoints) = formed.and_then(|it| it.endpoints.clone()) else {
-        return Err(Error::other(format!("waiting for the nodes of the Coordinator {name}")));
+        return Err(Error::other(format!("waiting for the pods of the Coordinator {name}")));
     };
     let client = context.links.client(kube, &coordinator, "operator", &endpoints).await?;
     Ok(Link { client, endpoints, trust_domain: coordinator.trust_domain(), coordinator })

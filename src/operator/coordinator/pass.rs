@@ -40,9 +40,15 @@ pub async fn reconcile(context: &Context, kube: &Kube, object: &Value) -> Result
 
     if is_deleted(object) {
         let users = guards::users(&kube.cached(crate::api::POSTGRES).await?, object).join(", ");
-        let fix =
-            "delete them. Or set spec.paused, and create the Coordinator again: its data stays";
-        outcome.stall("InUse", format!("it is deleted, and works on for {users}; {fix}"));
+        let fix = "delete those resources. Or set spec.paused and create the Coordinator again, \
+            which keeps its data";
+        outcome.stall(
+            "InUse",
+            format!(
+                "this Coordinator is being deleted, but keeps running because it is still used by \
+                 {users}; {fix}"
+            ),
+        );
     }
     let rotation = outcome.note(certificates::maintain(kube, of, object).boxed().await);
     let mut facts = pass.read_objects().boxed().await?;

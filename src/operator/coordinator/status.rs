@@ -91,7 +91,9 @@ pub fn conditions(facts: &Facts, status: &Status, outcome: &Outcome) -> Vec<Cond
     // The operator may be the one that is cut off.
     let is_known = facts.count(|it| it.answer.is_some()) > 0 || status.cluster_id.is_none();
     let unless = |kind, good, finding: Option<Finding>| match finding {
-        _ if !is_known => Condition::new(kind, None, "NoAnswer", "no node answers the operator"),
+        _ if !is_known => {
+            Condition::new(kind, None, "NoAnswer", "no coordinator answers the operator")
+        }
         Some((reason, message)) => Condition::new(kind, false, reason, message),
         None => Condition::new(kind, true, good, ""),
     };
@@ -115,9 +117,12 @@ pub fn conditions(facts: &Facts, status: &Status, outcome: &Outcome) -> Vec<Cond
 
 fn unready(facts: &Facts, status: &Status, outcome: &Outcome) -> Option<Finding> {
     if status.cluster_id.is_none() {
-        Some(("Forming", "fewer than three nodes have joined".into()))
+        Some(("Forming", "fewer than three coordinators have joined".into()))
     } else if facts.cluster_id.is_none() {
-        Some(("NoLeader", "the operator reaches no leader with a majority".into()))
+        Some((
+            "NoLeader",
+            "the operator cannot reach a leading coordinator that has a majority".into(),
+        ))
     } else {
         (outcome.router_count() == 0)
             .then(|| ("NoRouter", "no router is ready to update the Services".into()))
@@ -138,9 +143,17 @@ fn unprotected(facts: &Facts, outcome: &Outcome) -> Option<Finding> {
     Some(match facts.slots.iter().find(|it| it.is_wanted && !it.serves()) {
         Some(Slot { name, .. }) => (
             "NodeMissing",
-            format!("{name} does not vote; if its volume is lost, delete its claim"),
+            format!(
+                "{name} is not voting; if its volume is lost, delete its PersistentVolumeClaim"
+            ),
         ),
-        None => ("SharedWorker", format!("the worker {} has a majority of the nodes", needed.host)),
+        None => (
+            "SharedWorker",
+            format!(
+                "a majority of the coordinators run on the same Kubernetes node, {}",
+                needed.host
+            ),
+        ),
     })
 }
 
@@ -151,7 +164,8 @@ fn loss(facts: &Facts) -> Option<Finding> {
         let recorded = slot.usable_claim().map_or("", |it| object::annotation(&it.object, ADDRESS));
         if !["", &slot.address].contains(&recorded) {
             let message = format!(
-                "the Service {} needs the address {recorded}; free it, and delete the Service",
+                "the Service {} must have its original IP address {recorded}; free that address, \
+                 and delete the Service so that it is recreated",
                 slot.name
             );
             return Some(("AddressLost", message));
@@ -164,15 +178,17 @@ fn loss(facts: &Facts) -> Option<Finding> {
     });
     let fix = match intact {
         0 => {
-            "if the old nodes are gone for good, set spec.newCluster, and delete the claims of empty volumes"
+            "if the old coordinators are permanently lost, set spec.newCluster, and delete the \
+             PersistentVolumeClaims of empty volumes"
         }
-        _ => "set spec.paused, and run `regent recover-quorum` on an intact one",
+        _ => "set spec.paused, and run `regent recover-quorum` on an intact volume",
     };
     (intact <= facts.count(|it| it.is_wanted) / 2).then(|| {
         (
             "DataLost",
             format!(
-                "{evidence} shows an earlier cluster, but {intact} of its volumes are intact; {fix}"
+                "{evidence} shows that a cluster existed before, but the number of its intact \
+                 volumes, {intact}, is not a majority; {fix}"
             ),
         )
     })
@@ -183,9 +199,9 @@ fn work(facts: &Facts, outcome: &Outcome) -> Option<String> {
         let state = if plan::is_leaving(slot) || (!slot.is_wanted && !slot.address.is_empty()) {
             "is being removed"
         } else if slot.is_wanted && !slot.serves() {
-            "does not vote yet"
+            "is not a voting member yet"
         } else if slot.is_outdated() {
-            "restarts when all other nodes are ready"
+            "will restart when all other coordinators are ready"
         } else {
             return None;
         };

@@ -61,7 +61,9 @@ pub fn wanted(name: &ServiceName, spec: &Spec) -> Result<Declaration, String> {
     problems.extend(source::problems(name.as_str(), spec));
     if policy.check.as_ref().is_some_and(|it| it.user != spec.bootstrap.owner) {
         problems.push(
-            "spec.policy.check.user: the agents lack its password; use bootstrap.owner".to_owned(),
+            "spec.policy.check.user: the agents do not have this user's password; use \
+             bootstrap.owner"
+                .to_owned(),
         );
     }
     if problems.is_empty() {
@@ -83,8 +85,9 @@ pub fn ttl_problem(ttl_ms: u64, spec: &Spec, timing: &Timing, nodes: &Nodes) -> 
         ));
     }
     let is_shorter = nodes.spec().is_some_and(|it| ttl_ms < it.policy.ttl_ms);
-    (is_shorter && ttl_ms < timing.least_ttl_ms(nodes.fence_budgets_ms().max()?))
-        .then(|| Next::Wait("the agents still have the former fence budget".to_owned()))
+    (is_shorter && ttl_ms < timing.least_ttl_ms(nodes.fence_budgets_ms().max()?)).then(|| {
+        Next::Wait("waiting for the agents to apply the new spec.fenceBudgetMs".to_owned())
+    })
 }
 
 /// The budget for the agents' files. `None` is the agent's default, which each declared ttl allows.

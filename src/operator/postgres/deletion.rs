@@ -41,7 +41,7 @@ pub async fn finish(context: &Context, kube: &Kube, owner: Owner<'_>) -> Result<
         let stops = stop_pods((context, kube, owner), &objects, WHILE_DELETED, may_wait).await?;
         // The lease outlasts the pod, and `regent services delete` is refused until it ends.
         let unknown = |error: Error| {
-            tracing::warn!(%error, "cannot read the primary's lease; not waiting for its end");
+            tracing::warn!(%error, "cannot read the primary's lease; not waiting for it to expire");
             false
         };
         if stops || may_wait && holds_lease(context, kube, owner).await.unwrap_or_else(unknown) {

@@ -146,14 +146,14 @@ pub fn progress(cutover: &v1::Cutover) -> String {
     let stage = cutover.stages.last().map_or("", |it| &it.name);
     let said = cutover.due.iter().filter(|it| !it.1.is_empty());
     let said: String = said.map(|(instance, what)| format!("; {instance}: {what}")).collect();
-    format!("cutover {}, {}, is in the stage {stage}{said}", cutover.id, cutover.title)
+    format!("cutover {} ({}) is in the stage {stage}{said}", cutover.id, cutover.title)
 }
 
 /// A problem with its next step, and with the field that takes that step here.
 pub fn describe(problem: &Problem) -> String {
     let field = match &*problem.code {
-        "disk_full" | "disk_low" => "raise spec.storage.size, or that of spec.walStorage",
-        "fencer_slow" => "here that key is spec.fenceBudgetMs",
+        "disk_full" | "disk_low" => "raise spec.storage.size or spec.walStorage.size",
+        "fencer_slow" => "on Kubernetes, set spec.fenceBudgetMs",
         "catalog_differs" => "see spec.roles and spec.databases",
         _ => "",
     };
@@ -291,15 +291,15 @@ impl Instance {
 
     pub fn weakness(&self) -> Option<String> {
         let why = self.conditions.iter().find_map(|it| it.detail.strip_prefix(WEAK_FENCER));
-        let slow = self.has_slow_fence.then_some("a fence took longer than spec.fenceBudgetMs");
+        let slow = self.has_slow_fence.then_some("fencing took longer than spec.fenceBudgetMs");
         let why = why.or(slow).unwrap_or("see `regent explain`");
-        (self.is_armed == Some(false)).then(|| format!("{} is weak: {why}", self.name))
+        (self.is_armed == Some(false)).then(|| format!("{} has weak fencing: {why}", self.name))
     }
 
     pub fn describe(&self) -> String {
         let Self { name, state, problem, .. } = self;
         match &self.pod {
-            _ if self.lacks_claim => format!("a claim of {name} is deleted"),
+            _ if self.lacks_claim => format!("a PersistentVolumeClaim of {name} was deleted"),
             None => format!("{name} has no pod; see the events of its StatefulSet"),
             Some(Pod { trouble: Some(trouble), .. }) => format!("{name}: {trouble}"),
             Some(_) if self.serves() => format!("the pod of {name} is not ready"),

@@ -42,9 +42,12 @@ impl Pass<'_> {
         let value = secret.as_ref().and_then(|it| secret_text(it, key)).unwrap_or_default();
         let why = match secret {
             None => "does not exist; create it".to_owned(),
-            Some(_) if value.is_empty() => format!("has no text under the key {key}; add it"),
+            Some(_) if value.is_empty() => format!("has no value for the key {key}; add one"),
             Some(_) if !field.ends_with(".ca") && value.contains(char::is_control) => {
-                format!("has a line break in {key}; write the value without one, as by `printf`")
+                format!(
+                    "has a line break in {key}; write the value without one, for example with \
+                     `printf`"
+                )
             }
             Some(_) => return Ok(Some(value)),
         };
@@ -53,8 +56,12 @@ impl Pass<'_> {
     }
 
     pub fn app_password(&self) -> Result<String> {
-        let missing =
-            || Error::other(format!("the Secret {} has no key app", object::name(&self.passwords)));
+        let missing = || {
+            Error::other(format!(
+                "the Secret {} does not contain the key `app`",
+                object::name(&self.passwords)
+            ))
+        };
         secret_text(&self.passwords, "app").ok_or_else(missing)
     }
 

@@ -39,8 +39,7 @@ pub async fn hold(kube: &Kube, owner: Owner<'_>, report: &mut Report) -> Result<
             secret["metadata"]["finalizers"] = json!([FINALIZER]);
             kube.create(SECRET, secret).await?;
             kube.delete(SECRET, &spare).await?;
-            let message =
-                format!("the Secret {name} was deleted, and pods need it; created it again");
+            let message = format!("the Secret {name} was deleted, but pods need it; recreated it");
             kube.event(owner.0, true, "SecretRestored", &message).await?;
         }
         (None, None) => {}

@@ -144,7 +144,7 @@ impl Facts<'_> {
     fn busy(&self) -> Option<String> {
         let pause = self.nodes.role.paused.as_ref();
         let operation =
-            self.nodes.open_operation().map(|it| format!("{} {} is under way", it.kind, it.id));
+            self.nodes.open_operation().map(|it| format!("{} {} is in progress", it.kind, it.id));
         let operation = operation.or(self.nodes.open_cutover().map(progress));
         operation.or(pause.map(|it| format!("{} has paused the service: {}", it.by, it.reason)))
     }
@@ -158,10 +158,13 @@ impl Facts<'_> {
             return Some(why);
         }
         if !self.nodes.takes_writes() && !self.nodes.follows() {
-            return Some(format!("writes are not confirmed: {}", self.nodes.problem()));
+            return Some(format!(
+                "the service is not known to accept writes: {}",
+                self.nodes.problem()
+            ));
         }
         if let Some(work) = self.nodes.work.as_ref().filter(|it| it.end.is_empty()) {
-            return Some(format!("operation {} is under way: {}", work.id, work.reason));
+            return Some(format!("operation {} is in progress: {}", work.id, work.reason));
         }
         let (spec, settings) = self.nodes.declared.as_ref()?;
         let is_exempt =
@@ -172,7 +175,7 @@ impl Facts<'_> {
             && !self.nodes.follows()
             && (lacks_member || !self.nodes.role.covered)
         {
-            return Some("the sync set is changing".to_owned());
+            return Some("the set of synchronous standbys is changing".to_owned());
         }
         self.is_settling.then(|| "waiting for the agents' reports".to_owned())
     }
@@ -210,8 +213,8 @@ impl Facts<'_> {
             None if is_restored => self.nodes.spec().map(|_| Next::Do(Step::Pause(UNTIL_RESUMED))),
             None if must_wait => Some(Next::Do(Step::Pause(UNTIL_ARMED))),
             Some(UNTIL_RESUMED) => {
-                let fix =
-                    "make sure that the original runs nowhere, and accept that by `regent resume";
+                let fix = "make sure that the original is not running anywhere, then accept the \
+                    loss with `regent resume";
                 let message = format!("{UNTIL_RESUMED}; {fix} {}`", self.nodes.role.service);
                 Some(Next::Stall(LOSS_UNKNOWN, message))
             }
@@ -233,7 +236,7 @@ impl Facts<'_> {
     fn requested_backup(&self) -> Option<Next> {
         let at = u64::try_from(self.spec?.backup.as_ref()?.requested_ms()?).ok()?;
         let newest = self.nodes.health.restorable.as_ref().and_then(|it| it.newest_backup_ms);
-        let why = "the backup of spec.backup.requestedAt has not ended";
+        let why = "the backup requested by spec.backup.requestedAt has not finished";
         (self.nodes.is_established && at <= self.now_ms && newest.is_none_or(|it| it <= at))
             .then(|| Next::Wait(why.to_owned()))
     }
@@ -242,12 +245,14 @@ impl Facts<'_> {
         let why =
             self.instances.iter().find_map(Instance::weakness).filter(|_| self.is_lease_mode())?;
         let fix = if self.nodes.is_established {
-            "its failover needs an approval until you correct that"
+            "until you fix that, its failover needs an approval"
         } else {
-            "use quorum"
+            "use quorum mode"
         };
-        let message =
-            format!("spec.policy.mode: lease mode needs armed instances, and {why}; {fix}");
+        let message = format!(
+            "spec.policy.mode: lease mode needs instances that are armed (reliably fenced), but \
+             {why}; {fix}"
+        );
         Some(Next::Stall("WeakInstances", message))
     }
 
@@ -268,7 +273,8 @@ impl Facts<'_> {
             None => Next::Stall(
                 stall,
                 format!(
-                    "{reason}, and no standby of its region can take over; repair or uncordon one"
+                    "{reason}, but no standby in its region can take over; repair a standby or \
+                     uncordon its Kubernetes node"
                 ),
             ),
         }
@@ -278,7 +284,8 @@ impl Facts<'_> {
         let primary = self.primary().filter(|it| it.serves() && self.instances.len() > 1)?;
         if primary.is_drained {
             let reason = format!("the worker of the primary {} is being drained", primary.name);
-            let evictions = || format!("{reason}; the switchover follows the other evictions");
+            let evictions =
+                || format!("{reason}; the switchover will start after the other evictions");
             let wait = self.busy().or(self.awaits_evictions.then(evictions));
             return Some(
                 wait.map_or_else(|| self.hand_over(primary, "DrainBlocked", reason), Next::Wait),
@@ -287,9 +294,9 @@ impl Facts<'_> {
         let drained = self.standbys().find(|it| it.is_drained && it.is_healthy())?;
         let healthy_count = self.standbys().filter(|it| it.is_healthy()).count();
         let message = format!(
-            "the worker of {} is being drained, and the service needs this standby; \
-             repair another one, raise spec.instances, or set spec.policy.on_too_few_sync to degrade, \
-             which lets commits go on without a standby",
+            "the Kubernetes node of {} is being drained, but the service needs this standby; \
+             repair another standby, raise spec.instances, or set spec.policy.on_too_few_sync to \
+             degrade, which allows commits without a standby",
             drained.name
         );
         (healthy_count <= needed_standbys(self.nodes))
@@ -317,7 +324,8 @@ impl Facts<'_> {
         Some(if !self.nodes.has_data() && !self.nodes.is_established || self.nodes.follows() {
             retire
         } else if !self.primary().is_some_and(Instance::serves) {
-            let fix = "no primary runs, so all volumes stay; see `regent explain`";
+            let fix = "no primary is running, so the operator keeps all volumes; see `regent \
+                explain`";
             Next::Stall("VolumeLost", format!("{}, and {fix}", lost.describe()))
         } else if !lost.serves() {
             self.busy().map_or(retire, Next::Wait)
@@ -337,9 +345,13 @@ impl Facts<'_> {
         Some(match self.nodes.address(name) {
             _ if self.nodes.role.holder == *name => Next::Stall(
                 "RetiredPrimary",
-                format!("{name} became primary while it was removed; run `regent switchover`"),
+                format!(
+                    "{name} became the primary while it was being removed; run `regent switchover`"
+                ),
             ),
-            Some(_) => Next::Wait(format!("{name} is retired, and still declared")),
+            Some(_) => Next::Wait(format!(
+                "{name} is being removed, but is still in the service's declaration"
+            )),
             None => Next::Do(Step::Forget(name.clone())),
         })
     }
@@ -379,9 +391,10 @@ impl Facts<'_> {
                 .validate(&Timing::FAST)
                 .first()
             {
-                Some(problem) => {
-                    Next::Stall("InvalidSpec", format!("spec.instances: with {count}, {problem}"))
-                }
+                Some(problem) => Next::Stall(
+                    "InvalidSpec",
+                    format!("spec.instances: {count} is not possible: {problem}"),
+                ),
                 None => self.when_calm(&names, retire),
             },
         )
@@ -459,9 +472,9 @@ impl Facts<'_> {
         let lowers = self.primary().is_some_and(|it| it.lowers);
         let untried = self.standbys().next().filter(|_| lowers && work(&trial).is_none());
         let next = if work(&trial).is_some_and(|it| it.done.is_empty()) {
-            let fix = "take the change back, or run `regent restart` for one standby by its name";
+            let fix = "revert the change, or run `regent restart` with the name of one standby";
             let message =
-                format!("{first} needs a restart, and no standby has tried {settings}; {fix}");
+                format!("{first} needs a restart, but no standby has tested {settings}; {fix}");
             Next::Stall("RestartPending", message)
         } else if work(&reason).is_some() {
             Next::Stall(
@@ -482,7 +495,7 @@ impl Facts<'_> {
         let has_new_settings =
             self.instances.iter().any(|it| it.condition(ConditionKind::RestartPending).is_some());
         let suspect = match has_new_settings {
-            true => "spec.postgresql.parameters: take the last change back if it causes this. ",
+            true => "spec.postgresql.parameters: revert the last change if it caused this. ",
             false => "",
         };
         self.instances.iter().find_map(|it| {

@@ -57,7 +57,7 @@ pub fn read(given: &Value) -> Result<Policy, String> {
         }
         let Some(schema) = schema_of(key).filter(|_| !value.is_null()) else { continue };
         key_value(value).and_then(|it| key.declare(&mut policy, it)).ok_or_else(|| {
-            format!("spec.policy.{}: {value} does not fit; use {schema}", key.name)
+            format!("spec.policy.{}: {value} is not valid; the value must match {schema}", key.name)
         })?;
     }
     Ok(policy)
@@ -103,7 +103,8 @@ mod tests {
             ("mode", json!("async"), r#"{"enum":["lease","quorum"],"type":"string"}"#),
             ("tags", json!([1]), r#"{"items":{"type":"string"},"type":"array"}"#),
         ] {
-            let error = format!("spec.policy.{key}: {value} does not fit; use {schema}");
+            let error =
+                format!("spec.policy.{key}: {value} is not valid; the value must match {schema}");
             assert_eq!(read(&json!({ key: value })), Err(error));
         }
     }

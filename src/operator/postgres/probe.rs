@@ -68,7 +68,7 @@ impl Pass<'_> {
             (1..wanted.len()).find(|at| wanted[..*at].iter().any(|it| it.name == wanted[*at].name))
         {
             return Err(Error::other(format!(
-                "spec.drills[{at}].name: another drill has it; use another one"
+                "spec.drills[{at}].name: another drill has the same name; use a different name"
             )));
         }
         let client = &self.link.client;

@@ -116,8 +116,8 @@ impl Pass<'_> {
     async fn apply_service(&self, ending: &str, service: Value) -> Result<()> {
         let refused = |error: Error| match error.code() {
             Some(422) => Error::other(format!(
-                "spec.services.{ending}: {error}; \
-                 correct it, or delete the Service if its field cannot change"
+                "spec.services.{ending}: {error}; correct it, or delete the Service if that field \
+                 is immutable"
             )),
             _ => error,
         };
@@ -197,7 +197,9 @@ impl Pass<'_> {
         if nodes.row(instance).is_none() && volume::is_misfit(claim, storage) {
             set_finalizer(self.kube, api::CLAIM, claim, false).await?;
             self.kube.delete(api::CLAIM, claim).await?;
-            return Ok(Some(Next::Wait(format!("making the claim {name} again by spec.{field}"))));
+            return Ok(Some(Next::Wait(format!(
+                "recreating the PersistentVolumeClaim {name} to match spec.{field}"
+            ))));
         }
         if is_deleted(claim) {
             return Ok(None);

@@ -112,9 +112,9 @@ async fn work(
     let Some(passwords) = passwords else {
         if nodes?.declared.is_some() || !objects.claims.is_empty() {
             let why = format!(
-                "the service exists, and its Secret {secret} is missing; restore it with its labels and \
-                 annotations. For a new database, delete the old claims and run \
-                 `regent services delete {service}`"
+                "the service exists, but its Secret {secret} is missing; restore the Secret with \
+                 its labels and annotations. To start a new database instead, delete the old \
+                 PersistentVolumeClaims and run `regent services delete {service}`"
             );
             return report.stop(Next::Stall("RecordMissing", why));
         }
@@ -123,7 +123,7 @@ async fn work(
             let generate = || format!("{:032x}", rand::random::<u128>());
             kube.create(api::SECRET, owner.passwords(&record, generate)).await?;
         }
-        return report.stop(Next::Wait("the service is not created yet".to_owned()));
+        return report.stop(Next::Wait("the service has not been created yet".to_owned()));
     };
     let record: Record =
         serde_json::from_str(annotation(&passwords, record::ANNOTATION)).map_err(|error| {
@@ -152,8 +152,8 @@ async fn work(
     }
     let given = spec.pod_template.as_ref().and_then(|it| it.run_as_user);
     if pass.record.is_started && given != pass.record.target.pod.template.run_as_user {
-        let why = "spec.podTemplate.runAsUser: the data belongs to the former id; \
-                   create another Postgres, whose spec.source names this one";
+        let why = "spec.podTemplate.runAsUser: the data files belong to the previous user ID; \
+            create another Postgres whose spec.source refers to this one";
         report.open.push(Next::Unapplied(why.to_owned()));
     }
     let mut wanted = wanted.ok();
@@ -161,8 +161,8 @@ async fn work(
         declared.policy.follow = None;
     }
     if plan::is_abandoned(spec, &nodes) {
-        let why = "spec.source.primary: it is removed before its takeover; \
-                   set it again, or delete the Postgres";
+        let why = "spec.source.primary was removed before the takeover; set it again, or delete \
+            the Postgres";
         report.open.push(Next::Stall("InvalidSpec", why.to_owned()));
         wanted = None;
     }
@@ -240,7 +240,7 @@ impl Pass<'_> {
         let declared = self.declare(candidates, nodes, memory).await?;
         report.open.extend(declared.refusal);
         if declared.revisions.0 != nodes.revision {
-            return report.stop(Next::Wait("the declaration has changed".to_owned()));
+            return report.stop(Next::Wait("the service's declaration has changed".to_owned()));
         }
         if wanted.is_some() {
             let tried = self.try_build().await.map(|next| report.open.extend(next));
@@ -276,22 +276,23 @@ impl Pass<'_> {
             }
         }
         if !report.is_routed && !nodes.follows() {
-            report.open.push(Next::Wait("the Service -rw does not lead to a primary".to_owned()));
+            report.open.push(Next::Wait("the -rw Service does not point to a primary".to_owned()));
         }
         if self.spec.has_catalog()
             && nodes.is_established
             && report.sight.catalog != self.catalog_id()
         {
-            let why = "the primary has not confirmed spec.roles and spec.databases";
-            let fix = "; the operator must reach port 8008 of an agent of Regent 0.3.0";
+            let why =
+                "the primary has not confirmed that spec.roles and spec.databases are applied";
+            let fix = "; the operator must be able to reach the agent on port 8008, and the agent \
+                needs Regent 0.3.0";
             let is_unseen = report.sight.login.is_some() && report.sight.major.is_none();
             report.open.push(Next::Wait(format!("{why}{}", if is_unseen { fix } else { "" })));
         }
         if let Some(Login::Fails(why)) = &report.sight.login {
-            let fix = "; the role gets the password of the key app in the Secret -passwords \
-                       when you change it";
+            let fix = "; to set the role's password, change the key `app` in the -passwords Secret";
             let fix = if self.record.sets_password { "" } else { fix };
-            report.open.push(Next::Wait(format!("the Secret -app does not log in: {why}{fix}")));
+            report.open.push(Next::Wait(format!("cannot log in with the -app Secret: {why}{fix}")));
         }
         Ok(())
     }

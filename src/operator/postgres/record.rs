@@ -202,11 +202,14 @@ impl Record {
         } else if spec.bootstrap != self.bootstrap && spec.source.is_none() {
             ("bootstrap", json!(self.bootstrap).to_string())
         } else if spec.wal_storage.is_some() != self.has_wal_claims {
-            ("walStorage", if self.has_wal_claims { "this field" } else { "none" }.to_owned())
+            ("walStorage", if self.has_wal_claims { "this field set" } else { "none" }.to_owned())
         } else {
             return None;
         };
-        Some(format!("spec.{field}: the kept data has {kept}; create the resource again with that"))
+        Some(format!(
+            "spec.{field}: the existing data was created with {kept}; recreate the resource with \
+             the same setting"
+        ))
     }
 
     pub fn text(&self) -> String {

@@ -52,7 +52,7 @@ fn judge(error: &tokio_postgres::Error) -> Login {
 async fn log_in(secret: &Value, ip: &str) -> Login {
     let tls = secret_text(secret, "ca.crt").and_then(|it| regent_rpc::tls::client_trusting(&it));
     let (Some(tls), Ok(ip)) = (tls.map(MakeRustlsConnect::new), ip.parse()) else {
-        return Login::Untried("the Secret or the Service is not complete".to_owned());
+        return Login::Untried("the Secret or the Service is not ready yet".to_owned());
     };
     let [host, user, password, database] = ["host", "username", "password", "dbname"]
         .map(|key| secret_text(secret, key).unwrap_or_default());
@@ -68,7 +68,7 @@ async fn log_in(secret: &Value, ip: &str) -> Login {
     let writes = |it: &_| matches!(it, SimpleQueryMessage::Row(row) if row.get(0) == Some("off"));
     match tokio::time::timeout(ANSWER_WITHIN, ask).await {
         Ok(Ok(rows)) if rows.iter().any(writes) => Login::Works,
-        Ok(Ok(_)) => Login::Fails("its session is read-only".to_owned()),
+        Ok(Ok(_)) => Login::Fails("the session is read-only".to_owned()),
         Ok(Err(error)) => judge(&error),
         Err(_) => Login::Untried(format!("port {PORT} does not answer")),
     }
@@ -81,9 +81,9 @@ pub async fn log_in_through(secret: &Value, service_ip: &str, pod: &Value) -> Lo
         known => return known,
     };
     match log_in(secret, text(pod, "/status/podIP")).await {
-        Login::Works => {
-            Login::Fails(format!("the primary answers, and the Service does not: {why}"))
-        }
+        Login::Works => Login::Fails(format!(
+            "the primary answers directly, but not through the Service: {why}"
+        )),
         other => other,
     }
 }

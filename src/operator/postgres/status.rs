@@ -86,7 +86,7 @@ impl Report {
             Next::Wait(message) => Some(("Progressing", message.as_str())),
             _ => None,
         });
-        let silence = wait.map_or("the nodes were not asked", |it| it.1);
+        let silence = wait.map_or("the operator has not queried the coordinators", |it| it.1);
         let mut all = Vec::from(match &self.nodes {
             Some(nodes) => [
                 self.ready(nodes),
@@ -110,7 +110,8 @@ impl Report {
             Next::Stall(reason, message) => Some((*reason, message.as_str())),
             _ => None,
         });
-        let pause = spec.paused.then_some(("Paused", "spec.paused is set; failovers go on"));
+        let pause =
+            spec.paused.then_some(("Paused", "spec.paused is set; automatic failover still works"));
         // A stalled change is not finished, so a wait for Reconciling=False must not end.
         for (kind, cause) in
             [("Reconciling", wait.or(stall)), ("Stalled", stall), ("Paused", pause)]
@@ -126,17 +127,19 @@ impl Report {
         let (holds, reason, message) = match nodes.health.writes() {
             Some(Writes::Ok) if self.is_routed => match &self.sight.login {
                 Some(Login::Fails(why)) => {
-                    let what = "the Secret -app cannot write through the Service -rw";
+                    let what = "the credentials in the -app Secret cannot write through the -rw \
+                        Service";
                     (Some(false), "LoginFails", format!("{what}: {why}"))
                 }
                 Some(Login::Untried(why)) => {
-                    let what = "takes writes; the operator cannot try the Secret -app";
+                    let what = "accepts writes, but the operator cannot test the login in the \
+                        -app Secret";
                     (Some(true), "TakesWrites", format!("{primary} {what}: {why}"))
                 }
-                _ => (Some(true), "TakesWrites", format!("{primary} takes writes")),
+                _ => (Some(true), "TakesWrites", format!("{primary} accepts writes")),
             },
             Some(Writes::Ok) => {
-                (Some(false), "NotRouted", format!("the Service -rw does not lead to {primary}"))
+                (Some(false), "NotRouted", format!("the -rw Service does not point to {primary}"))
             }
             _ if nodes.declared.is_none() => {
                 (Some(false), "NoPrimaryYet", "the service is not declared yet".to_owned())
@@ -162,8 +165,8 @@ impl Report {
         let streams = self.instances.iter().any(|it| !it.is_primary && it.serves());
         let (holds, reason, message) =
             match nodes.health.primary_loss.as_ref().map(|it| it.kind.as_str()) {
-                _ if !streams => (Some(false), "NoStandby", "no standby is known to stream"),
-                Some("nothing") => (Some(true), "Synchronous", "each commit waits for a standby"),
+                _ if !streams => (Some(false), "NoStandby", "no standby is known to be streaming"),
+                Some("nothing") => (Some(true), "Synchronous", "every commit waits for a standby"),
                 Some("about") if is_lease_mode => (
                     Some(true),
                     "Asynchronous",
@@ -172,12 +175,12 @@ impl Report {
                 Some("about" | "no-standby") if !is_lease_mode && !nodes.role.unprotected => (
                     Some(false),
                     "SyncSetIncomplete",
-                    "the standbys that report may lack the newest commits",
+                    "the standbys that are reporting may be missing the newest commits",
                 ),
                 Some("about" | "no-standby") => {
                     (Some(false), "Unprotected", "a failover can lose commits")
                 }
-                _ => (None, "NoReport", "the loss of a failover is unknown"),
+                _ => (None, "NoReport", "it is unknown how much data a failover would lose"),
             };
         Condition::new("Protected", holds, reason, message)
     }
@@ -187,9 +190,14 @@ impl Report {
             Condition::new("Armed", false, "WeakInstances", why)
         } else if self.instances.is_empty() || self.instances.iter().any(|it| it.is_armed.is_none())
         {
-            Condition::new("Armed", None, "NoReport", "not all instances report")
+            Condition::new("Armed", None, "NoReport", "some instances are not reporting")
         } else {
-            Condition::new("Armed", true, "KernelDeadline", "the kernel enforces each fence")
+            Condition::new(
+                "Armed",
+                true,
+                "KernelDeadline",
+                "the kernel enforces fencing on every instance",
+            )
         }
     }
 
@@ -212,7 +220,9 @@ impl Report {
         let restorable = self.nodes.as_ref().and_then(|it| it.health.restorable.as_ref());
         let (holds, reason, message) = match (problem, restorable) {
             (Some(problem), _) => (Some(false), "ArchiveFails", problem),
-            (_, None) => (None, "NoReport", "the primary has not listed the archive"),
+            (_, None) => {
+                (None, "NoReport", "the primary has not reported the contents of the archive")
+            }
             (_, Some(it)) if it.windows.is_empty() => {
                 (Some(false), "NoBackup", "no base backup yet")
             }
@@ -231,7 +241,7 @@ fn healthy(health: &v1::ServiceHealth) -> Condition {
             "Healthy",
             None,
             "NoReport",
-            "the nodes have not judged the service",
+            "the coordinators have not assessed the service's health",
         );
     }
     let Some(worst) = worst else {
@@ -239,7 +249,7 @@ fn healthy(health: &v1::ServiceHealth) -> Condition {
             "Healthy",
             health.severity == "ok",
             "NoProblem",
-            "no problem is open",
+            "no problems found",
         );
     };
     let message = format!("{}: {}", worst.severity, facts::describe(worst));
@@ -266,7 +276,7 @@ fn approval(nodes: &Nodes, left: &[Next]) -> Condition {
             let message =
                 format!("{} See `regent approvals show {}`", it.question, nodes.role.service);
             if nodes.open_operation().is_some_and(|it| it.reason.contains(ARE_COPIES)) {
-                let message = format!("the loss is unknown: {message}");
+                let message = format!("the amount of data loss is unknown: {message}");
                 return Condition::new("ApprovalNeeded", true, LOSS_UNKNOWN, message);
             }
             Condition::new("ApprovalNeeded", true, "FailoverWaits", message)

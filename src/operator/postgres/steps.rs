@@ -107,7 +107,10 @@ impl Pass<'_> {
                     {
                         client.pause(&self.service, UNTIL_ARMED).await?;
                     }
-                    let message = format!("the declaration has revision {}", done.revisions.0);
+                    let message = format!(
+                        "applied the service's declaration as revision {}",
+                        done.revisions.0
+                    );
                     self.kube.event(self.owner.0, false, "Declared", &message).await?;
                 }
                 Ok(_) => {}
@@ -174,16 +177,16 @@ impl Pass<'_> {
                     member.retired = Some(*cause);
                 }
                 let why = match cause {
-                    Retired::Surplus => "spec.instances is lower",
-                    Retired::ClaimDeleted => "its claim is deleted",
-                    Retired::Quarantined => "it is quarantined; its claim is kept",
+                    Retired::Surplus => "spec.instances was reduced",
+                    Retired::ClaimDeleted => "its PersistentVolumeClaim was deleted",
+                    Retired::Quarantined => "it is quarantined; its PersistentVolumeClaim is kept",
                 };
                 ("InstanceRetired", format!("stopping {}: {why}", names.join(", ")))
             }
             Step::Forget(name) => {
                 self.forget(name).await?;
                 record.members.retain(|it| it.name != *name);
-                ("InstanceRemoved", format!("{name} is removed"))
+                ("InstanceRemoved", format!("removed {name}"))
             }
             Step::Assign(name) => {
                 for member in record.members.iter_mut().filter(|it| it.name == *name) {
@@ -199,7 +202,10 @@ impl Pass<'_> {
                 let (pod, image) = (pod(name)?, &record.target.regent_image);
                 self.kube.patch(api::POD, object::name(pod), pod::upgrade(pod, image)).await?;
                 memory.changed_at = Some(Instant::now());
-                ("AgentUpgraded", format!("giving the agent of {name} the program of {image}"))
+                (
+                    "AgentUpgraded",
+                    format!("updating the agent of {name} to the binary from {image}"),
+                )
             }
             Step::Pause(reason) => {
                 self.link.client.pause(&self.service, reason).await?;
@@ -210,7 +216,10 @@ impl Pass<'_> {
                     .client
                     .resume(&self.service, "the operator's pause has no cause any more")
                     .await?;
-                ("ServiceResumed", "ending the operator's pause".to_owned())
+                (
+                    "ServiceResumed",
+                    "resuming automatic failover, which the operator had paused".to_owned(),
+                )
             }
             _ => return self.request(&step, nodes, memory).await,
         };
@@ -232,7 +241,7 @@ impl Pass<'_> {
                 Box::pin(async move { client.switchover(&wanted(to, reason)).await.map(drop) }),
             ),
             Step::AskForRecovery(reason) => (
-                format!("an approval of an unknown loss: {reason}"),
+                format!("approval of an unknown data loss: {reason}"),
                 Box::pin(async move { client.failover(&wanted("", reason)).await.map(drop) }),
             ),
             Step::Restart { instances, reason } => {
@@ -264,7 +273,11 @@ impl Pass<'_> {
                 let what = if *prepare { "the approval of a takeover" } else { "a takeover" };
                 (what.to_owned(), Box::pin(call.map_ok(drop)))
             }
-            other => return Err(Error::other(format!("{other:?} is no request to the nodes"))),
+            other => {
+                return Err(Error::other(format!(
+                    "internal error: {other:?} is not a request to the coordinators"
+                )));
+            }
         };
         self.ask(step, &what, call, memory).await
     }
@@ -276,7 +289,7 @@ impl Pass<'_> {
         call: impl Future<Output = Result<(), CallError>>,
         memory: &mut Memory,
     ) -> Result<Next> {
-        let message = format!("asking for {what}");
+        let message = format!("requesting {what}");
         // Clients wait from the stop of the source until the next attempt.
         let longest =
             if matches!(step, Step::TakeOver { .. }) { REPEAT_AFTER } else { LONGEST_PAUSE };
@@ -296,7 +309,7 @@ impl Pass<'_> {
             }
         }
         Ok(match memory.asked.as_ref().and_then(|it| it.refusal.as_ref()) {
-            Some(why) => Next::Stall("Refused", format!("the nodes refuse {what}: {why}")),
+            Some(why) => Next::Stall("Refused", format!("the coordinators refused {what}: {why}")),
             None => Next::Wait(message),
         })
     }

@@ -272,7 +272,9 @@ fn lease_mode_gets_no_first_primary_while_an_instance_is_weak() {
     assert_eq!(world.step(), Some(Step::Pause(UNTIL_ARMED)));
     world.nodes.role.paused =
         Some(v1::RolePause { reason: UNTIL_ARMED.to_owned(), ..Default::default() });
-    assert!(world.step().is_none() && world.stalls("WeakInstances", "db-3 is weak: no trace"));
+    assert!(
+        world.step().is_none() && world.stalls("WeakInstances", "db-3 has weak fencing: no trace")
+    );
     world.instances[2].is_armed = Some(true);
     assert_eq!(world.step(), Some(Step::Resume));
 }
@@ -297,7 +299,7 @@ fn a_standby_tries_the_settings_before_a_primary_that_must_restart_first() {
     world.nodes.work = Some(trial.clone());
     assert!(world.step().is_none() && !world.stalls("RestartPending", "db-1"));
     world.nodes.work = Some(v1::Work { end: "aborted".to_owned(), ..trial.clone() });
-    assert!(world.step().is_none() && world.stalls("RestartPending", "for one standby"));
+    assert!(world.step().is_none() && world.stalls("RestartPending", "name of one standby"));
     world.nodes.work = Some(v1::Work { end: "done".to_owned(), done: instances, ..trial });
     let Some(Step::Restart { instances, .. }) = world.step() else { panic!("no restart") };
     assert_eq!(instances, ["db-1", "db-2", "db-3"]);

@@ -78,11 +78,11 @@ pub fn judge(
         Some(why) => Next::Stall(
             "ImageUnusable",
             format!(
-                "the trial of {} has failed, so no instance is changed: {why}. \
-                 Correct spec.image, spec.regentImage or spec.podTemplate",
+                "a test pod with the image {} failed, so no instance was changed: {why}. Correct \
+                 spec.image, spec.regentImage or spec.podTemplate",
                 build.pod.image
             ),
         ),
-        None => Next::Wait(format!("trying {} in a pod without data", build.pod.image)),
+        None => Next::Wait(format!("testing the image {} in a pod without data", build.pod.image)),
     })
 }

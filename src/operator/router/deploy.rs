@@ -80,8 +80,8 @@ async fn remove_selector(kube: &Kube, database: &Value, name: &str) -> Result<()
     if kube.cached(SERVICE).await?.iter().any(selects) {
         kube.patch(SERVICE, name, json!({ "spec": { "selector": null } })).await?;
         let message = format!(
-            "the Service {name} had a selector, which ignores the roles; removed it. \
-             Forward a port to the primary's pod instead"
+            "removed the selector from the Service {name}, because a selector ignores which \
+             instance is the primary. For port forwarding, use the primary's pod instead"
         );
         kube.event(database, true, "SelectorRemoved", &message).await?;
     }

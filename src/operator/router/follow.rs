@@ -199,7 +199,7 @@ impl Watch {
                     service = self.service,
                     node,
                     why,
-                    "a node sends no routes; retrying"
+                    "a coordinator is not sending routes; retrying"
                 );
                 is_logged = true;
             }

@@ -24,10 +24,10 @@ use crate::{certificates, health};
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// The Coordinator, in the namespace of the pod or of the kubeconfig
+    /// Name of the Coordinator resource, in the pod's or the kubeconfig's namespace
     #[arg(long)]
     coordinator: String,
-    /// The nodes, each as IP:PORT
+    /// Addresses of the coordinators, as IP:PORT
     #[arg(long, required = true, value_delimiter = ',')]
     endpoints: Vec<String>,
     /// The directory with tls.crt, tls.key and ca.crt
@@ -36,7 +36,8 @@ pub struct Args {
     /// The name of this router in `regent routes`
     #[arg(long, env = "POD_NAME")]
     identity: String,
-    /// The address of /readyz and /metrics. It opens when pods and slices are listed
+    /// Listen address for /readyz and /metrics. The port opens once the router has listed the
+    /// pods and EndpointSlices
     #[arg(long, default_value = "0.0.0.0:7402")]
     health: SocketAddr,
 }
@@ -89,7 +90,7 @@ async fn route(args: Args) -> Result<()> {
         tokio::select! {
             Some(event) = pod_events.next() => pods.take(event),
             Some(event) = slice_events.next() => slices.take(event),
-            else => return Err(Error::other("the watches at the API server have ended")),
+            else => return Err(Error::other("the watches on the Kubernetes API server have ended")),
         }
         let (Some(pods), Some(slices)) = (&pods.all, &slices.all) else { continue };
         let databases = by_database(pods, slices);

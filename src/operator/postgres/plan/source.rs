@@ -21,7 +21,8 @@ impl Facts<'_> {
         let spec = self.spec.filter(|_| !self.nodes.is_established)?;
         if self.record.is_started {
             let why = format!(
-                "the service has had data, so spec.source counts no more; run `regent database restore {}`",
+                "spec.source is ignored, because the service has already had data; run `regent \
+                 database restore {}`",
                 self.nodes.role.service
             );
             let is_empty =
@@ -48,7 +49,7 @@ impl Facts<'_> {
             && self.now_ms < failed.ended_ms + RETRY_AFTER_MS
         {
             let why = failed.given_up.join("; ");
-            let fix = "correct spec.source or spec.backup. The operator tries again";
+            let fix = "correct spec.source or spec.backup. The operator will try again";
             return Some(Next::Stall(
                 "RestoreFailed",
                 format!("the restore has failed: {why}; {fix}"),
@@ -56,7 +57,7 @@ impl Facts<'_> {
         }
         Some(match self.all_report() && self.is_rolled_out() {
             true => Next::Do(Step::Cutover { goal: wanted.goal()?, depth: Depth::Whole, reason }),
-            false => Next::Wait("the restore begins when all agents report".to_owned()),
+            false => Next::Wait("the restore will start when all agents are reporting".to_owned()),
         })
     }
 
@@ -64,8 +65,12 @@ impl Facts<'_> {
         let outside = self.nodes.outside.as_ref().filter(|it| !it.taken)?;
         let answer = outside.approval.as_ref().and_then(|it| it.answer.as_ref());
         if let Some(denial) = answer.filter(|it| !it.granted && outside.begun == 0) {
-            let fix = format!("to ask again, run `regent takeover {}`", self.nodes.role.service);
-            let why = format!("spec.source.primary.takeover: {} has denied it; {fix}", denial.by);
+            let fix = format!(
+                "to request approval again, run `regent takeover {}`",
+                self.nodes.role.service
+            );
+            let why =
+                format!("spec.source.primary.takeover: {} denied the takeover; {fix}", denial.by);
             return Some(Next::Stall("TakeoverDenied", why));
         }
         match wanted {
@@ -73,7 +78,7 @@ impl Facts<'_> {
                 outside.approval.is_none().then_some(Next::Do(Step::TakeOver { prepare: true }))
             }
             Takeover::Now if outside.begun != 0 => {
-                Some(Next::Wait("the takeover is under way".to_owned()))
+                Some(Next::Wait("the takeover is in progress".to_owned()))
             }
             Takeover::Now => Some(Next::Do(Step::TakeOver { prepare: false })),
         }
@@ -83,7 +88,7 @@ impl Facts<'_> {
     pub(super) fn refused_takeover(&self) -> Option<Next> {
         let outside = self.nodes.outside.as_ref().filter(|it| !it.taken && it.refused != 0)?;
         let why =
-            format!("the takeover was refused: {}. The operator tries again", outside.refusal);
+            format!("the takeover was refused: {}. The operator will try again", outside.refusal);
         (self.spec?.outside_primary()?.takeover == Some(Takeover::Now) && outside.begun == 0)
             .then_some(Next::Stall("TakeoverRefused", why))
     }

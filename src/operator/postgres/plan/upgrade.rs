@@ -36,7 +36,8 @@ impl Facts<'_> {
         let is_free = self.nodes.is_established && self.nodes.open_cutover().is_none();
         let wanted = self.spec?.upgrade.as_ref().filter(|_| is_free)?;
         let Some(major) = self.major else {
-            let why = "spec.upgrade waits for the version from the primary's agent; that needs Regent 0.3.0";
+            let why = "spec.upgrade is waiting for the primary's agent to report its PostgreSQL \
+                version, which requires Regent 0.3.0";
             return Some(Next::Wait(why.to_owned()));
         };
         let (request, to) = (wanted.request(), wanted.to.unsigned_abs());
@@ -52,15 +53,19 @@ impl Facts<'_> {
             Stage::Rehearse | Stage::Run if major == to => return None,
             Stage::Rehearse | Stage::Run if major > to => {
                 return stall(&format!(
-                    "the data has version {major}; raise to, or remove the field"
+                    "the data already has PostgreSQL version {major}; raise spec.upgrade.to, or \
+                     remove spec.upgrade"
                 ));
             }
             Stage::Run if has_succeeded && self.record.kept_by == Some(kept) => {
-                return Some(Next::Wait(format!("no instance serves with version {to} yet")));
+                return Some(Next::Wait(format!(
+                    "no instance is serving with PostgreSQL version {to} yet"
+                )));
             }
             Stage::Run if has_succeeded => {
                 return stall(&format!(
-                    "the data has version {major} again; raise attempt, or remove the field"
+                    "the data is back at PostgreSQL version {major}; raise spec.upgrade.attempt \
+                     to upgrade again, or remove spec.upgrade"
                 ));
             }
             _ if has_succeeded => return None,
@@ -70,7 +75,8 @@ impl Facts<'_> {
             Stage::Discard if self.record.kept_major.is_none() => return None,
             Stage::Back | Stage::Discard if self.record.kept_by != Some(kept) => {
                 return stall(
-                    "the kept data is gone, or not of this upgrade; see `regent database show`",
+                    "the data kept from before the upgrade is gone, or belongs to a different \
+                     upgrade; see `regent database show`",
                 );
             }
             Stage::Back => (Goal::Back(v1::KeptData {}), Depth::Whole),
@@ -79,7 +85,7 @@ impl Facts<'_> {
         if let Some(why) = last.filter(|it| it.reason == reason).and_then(|it| it.failure.as_ref())
         {
             let why =
-                format!("spec.upgrade: {why}; remove the cause, and raise spec.upgrade.attempt");
+                format!("spec.upgrade: {why}; fix the cause, then raise spec.upgrade.attempt");
             return Some(Next::Stall("UpgradeFailed", why));
         }
         let begin = Next::Do(Step::Cutover { goal, depth, reason });
@@ -87,7 +93,7 @@ impl Facts<'_> {
             // The new version may be the cause of the unrest.
             Stage::Back | Stage::Discard => begin,
             _ if self.is_rolled_out() => self.when_calm(&[], begin),
-            _ => Next::Wait("spec.upgrade waits for the new pods".to_owned()),
+            _ => Next::Wait("spec.upgrade is waiting for the new pods".to_owned()),
         })
     }
 }

@@ -131,10 +131,11 @@ pub fn problems(spec: &Spec) -> Vec<String> {
     let Some(backup) = &spec.backup else { return Vec::new() };
     let program = backup.program.first().map_or("", String::as_str);
     let wrong = [
-        (!program.starts_with('/'), "program: the path is relative; write the whole path"),
+        (!program.starts_with('/'), "program: the path is relative; use an absolute path"),
         (
             spec.configures_pgbackrest() && !program.ends_with("pgbackrest"),
-            "program: s3 and retention are for pgBackRest; give this program its own arguments",
+            "program: s3 and retention work only with pgBackRest; configure this program through \
+             its own arguments",
         ),
         (
             backup.retention.as_ref().is_some_and(|it| it.backups.is_some() == it.days.is_some()),

@@ -91,7 +91,8 @@ pub fn problems(spec: &Spec) -> Vec<String> {
         let is_needed = [&*spec.bootstrap.database, "postgres", "template1"].contains(&&**name);
         if name == "template0" || is_long(name) || is_needed && *ensure == Ensure::Absent {
             all.push(format!(
-                "spec.databases: {name} is needed as it is, or too long; remove the entry"
+                "spec.databases: {name} is a required database that cannot be changed this way, \
+                 or its name is too long; remove the entry"
             ));
         }
     }

@@ -127,24 +127,27 @@ pub fn problems(name: &str, spec: &Spec) -> Vec<String> {
         );
     }
     if let Some(backup) = spec.source_archive() {
-        refuse(spec.backup.is_none(), ".backup: the archive is read by spec.backup; set that too");
+        refuse(
+            spec.backup.is_none(),
+            ".backup: reading the archive requires spec.backup; set that too",
+        );
         refuse(backup.goal().is_none(), ".backup.to: write a time such as 2027-03-06T09:41:00Z");
         refuse(
             backup.s3.is_some() && backup.of == name,
-            ".backup.s3: one name has one archive; \
-             give this Postgres another name, or use that bucket in spec.backup",
+            ".backup.s3: a Postgres cannot use two archives under one name; give this Postgres \
+             another name, or use that bucket in spec.backup",
         );
     }
     if let Some(primary) = spec.outside_primary() {
         let mut roles = spec.roles.iter().flatten();
         refuse(
             !roles.any(|it| it.name == spec.bootstrap.owner && it.password_secret.is_some()),
-            ".primary: the application keeps its password; \
-             list bootstrap.owner in spec.roles, with a passwordSecret",
+            ".primary: the application keeps its existing password, so list bootstrap.owner in \
+             spec.roles with a passwordSecret",
         );
         refuse(
             primary.user == spec.bootstrap.owner,
-            ".primary.user: use another role than bootstrap.owner",
+            ".primary.user: use a role other than bootstrap.owner",
         );
     }
     all
