@@ -316,7 +316,7 @@ impl Tools {
         self.engine
             .close_on_disk()
             .await
-            .map_err(failed("writing the configuration that refuses clients"))?;
+            .map_err(failed("configuring the server to start as a detached standby"))?;
         Ok(Done::ClosedOnDisk)
     }
 
