@@ -7,15 +7,15 @@ use crate::command;
 use crate::context::Globals;
 
 const AFTER_HELP: &str = "\
-Exit codes: 0 done, 1 refused, 2 usage, 3 unreachable, 4 internal.
+Exit codes: 0 success, 1 refused or failed, 2 usage error, 3 unreachable, 4 internal error.
 
 Try it:
-  regent demo                                  a database that loses its primary, and no row; 60 s
-  regent lab up --dir /tmp/lab                 nodes and PostgreSQL on this machine
-  regent lab exec --dir /tmp/lab -- status     any verb, with the lab's own identity
+  regent demo                                watch a failover that loses no rows (about 20 s)
+  regent lab up --dir /tmp/lab               start coordinators and PostgreSQL on this machine
+  regent lab exec --dir /tmp/lab -- status   run any command against that test cluster
 ";
 
-/// Decide which instance is primary, prove that no other one is, and route clients to it.
+/// PostgreSQL high availability: automatic failover, fencing of the old primary, client routing.
 #[derive(Debug, Parser)]
 #[command(name = "regent", version = regent_rpc::release::version())]
 #[command(after_help = AFTER_HELP, max_term_width = 100)]
@@ -27,141 +27,144 @@ pub struct Cli {
     /// What to do.
     #[command(subcommand)]
     pub command: Command,
+    /// A note for stderr, printed before the command runs.
+    #[arg(skip)]
+    pub notice: Option<&'static str>,
 }
 
 /// The verbs.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run a coordinator node
+    /// Run a coordinator
     Server(command::server::Args),
-    /// Run the sidecar of a database instance
+    /// Run the agent that manages one database instance
     Agent(command::agent::Args),
-    /// Run the driver for Valkey and Redis, or check a driver for another engine
+    /// Run the Valkey and Redis driver, or test a driver for another database
     #[command(subcommand)]
     Driver(command::driver::Verb),
-    /// Show whether each service takes writes, why not, and what to do
+    /// Show whether each service accepts writes and, if not, why and what to do
     Status(command::status::Args),
-    /// Serve a web page of all services, their operations and their approval requests
+    /// Serve the web console for services, operations and approval requests
     Console(command::console::Args),
-    /// Find what would stop a failover or a restore now
+    /// Check for problems that would prevent a failover or a restore
     Doctor(command::doctor::Args),
-    /// Draft the post-mortem of an operation
+    /// Write a draft post-mortem of a failover or another operation
     Report(command::report::Args),
-    /// Test the receivers of notifications, and show what awaits delivery
+    /// Test notification receivers, and show undelivered notifications
     #[command(subcommand)]
     Notify(command::notify::Verb),
-    /// Wait until all nodes, and all instances of some services, do their part
+    /// Wait until all coordinators and the given services' instances are ready
     Wait(command::wait::Args),
-    /// Declare, show and watch services
+    /// Create, change, show and delete services (a primary and its standbys)
     #[command(subcommand)]
     Services(command::services::Verb),
     /// Add, remove and replace instances of a service
     #[command(subcommand)]
     Instances(command::instances::Verb),
-    /// Restart PostgreSQL, one instance after the other
+    /// Restart PostgreSQL on the instances of a service, one at a time
     Restart(command::work::Restart),
-    /// Have PostgreSQL read its configuration files
+    /// Reload the PostgreSQL configuration files of a service
     Reload(command::work::Reload),
-    /// Replace the data of a standby with a new clone
+    /// Reinitialize a standby: replace its data with a new clone
     Reinit(command::work::Reinit),
-    /// Run a point-in-time recovery of a service, or a major upgrade of its PostgreSQL
+    /// Run a point-in-time recovery or a major PostgreSQL upgrade of a service
     #[command(subcommand)]
     Database(command::database::Verb),
-    /// Compare the data of a primary with its standbys, or the two sites of a pair
+    /// Compare the data of a primary with its standbys, or of two paired sites
     Verify(command::verify::Args),
-    /// Make another instance primary, with an orderly stop of the old one
+    /// Stop the primary cleanly and promote a standby, without losing commits
     Switchover(command::role_change::Switchover),
-    /// Make another instance primary, because the old one is gone
+    /// Promote a standby because the primary has failed or is unreachable
     Failover(command::role_change::Failover),
-    /// Give a service that follows an outside primary a primary of its own
+    /// Promote a service that replicates from an external primary
     Takeover(command::takeover::Args),
     /// Move the primaries of all services out of a region or a zone
     Evacuate(command::evacuate::Evacuate),
-    /// Move home what an evacuation took away
+    /// Move primaries back to where they were before an evacuation
     Failback(command::evacuate::Failback),
-    /// Show evacuations and failbacks, approve one, or abort one
+    /// Show, approve or abort evacuations and failbacks
     #[command(subcommand)]
     Moves(command::evacuate::moves::Verb),
-    /// Show what is going on: operations of all kinds. Or abort one
+    /// List, show or abort operations such as failovers, restarts and restores
     #[command(subcommand)]
     Operations(command::operations::Verb),
-    /// Show what the leader knows of a service, what it would do, and what prevents it
+    /// Show a service's state in detail, what Regent would do, and what prevents it
     Explain(command::explain::Args),
-    /// Show where clients are sent, or print the configuration of a load balancer
+    /// Show where clients are routed, or print a load balancer configuration
     Routes(Box<command::routes::Args>),
-    /// Tell a HAProxy of each new primary at once, in addition to its own checks
+    /// Notify HAProxy of a new primary without waiting for its health checks
     HaproxySync(command::haproxy_sync::Args),
-    /// Pause a PgBouncer while no instance takes writes, and resume it at the new primary
+    /// Pause PgBouncer while there is no primary, and resume it on the new one
     PgbouncerSync(command::pgbouncer_sync::Args),
-    /// List and show approval requests
+    /// List and show approval requests for failovers and other risky actions
     #[command(subcommand)]
     Approvals(command::approvals::VerbOrVote),
     /// Approve a request, such as a failover that may lose commits
     Approve(command::approvals::Approve),
     /// Deny an approval request
     Deny(command::approvals::VoteArgs),
-    /// Turn off automatic failover, so that agents and coordinators can be stopped for maintenance
+    /// Turn off automatic failover, for example to stop agents or coordinators
     Pause(command::pause::Args),
-    /// End a pause
+    /// Turn automatic failover back on after a pause
     Resume(command::pause::Args),
-    /// Set times in which Regent asks approvers instead of failing over
+    /// Manage change freezes, during which a failover waits for approval
     #[command(subcommand)]
     Freeze(command::windows::Verb),
-    /// Mark planned stops, which use no error budget; list and cancel scheduled switchovers
+    /// Exclude planned downtime from error budgets; list or cancel scheduled switchovers
     #[command(subcommand)]
     Maintenance(command::windows::Verb),
-    /// Show what would happen after a failure, and change nothing
+    /// Show what would happen after a failure, without changing anything
     Simulate(command::simulate::Args),
-    /// Rehearse a disaster, and show the reports
+    /// Run and schedule disaster recovery drills, and show their reports
     #[command(subcommand)]
     Drill(command::drill::Verb),
-    /// Set the RTO, RPO and availability targets of tiers, and show outages against them
+    /// Set RTO, RPO and availability targets, and compare outages with them
     #[command(subcommand, name = "slo", alias = "recovery")]
     Recovery(command::recovery::Verb),
-    /// Check a schema for writes in two sites; list, add and move its partitions
+    /// Manage the partitions of a database that accepts writes in two sites
     #[command(subcommand)]
     Partitions(command::partitions::Verb),
-    /// Campaign for a lease, hold it, or watch its holder
+    /// Run and watch leader elections for your own applications
     #[command(subcommand)]
     Election(command::election::Verb),
-    /// Change which nodes make up the cluster
+    /// List, add and remove coordinators
     #[command(subcommand)]
     Members(command::members::Verb),
-    /// Save the coordinators' state to a file. For a database, see `agent backup`
+    /// Back up the coordinators' state (for a database, use `agent backup`)
     #[command(name = "backup-state", alias = "backup")]
     Backup(command::backup::Args),
-    /// Start new coordinators from a saved state. For a database, see `database restore`
+    /// Restore the coordinators' state (for a database, use `database restore`)
     #[command(name = "restore-state", alias = "restore")]
     Restore(command::restore::Args),
-    /// Bring back coordinators that have lost their quorum for good
+    /// Recover the coordinators after a majority of them is permanently lost
     #[command(name = "recover-quorum", alias = "recover")]
     Recover(command::recover::Args),
-    /// Limit identities to services and elections
+    /// Restrict an identity's access to specific services and elections
     #[command(subcommand)]
     Bindings(command::access::Verb),
-    /// Say whether an identity has a right on a resource, and why
+    /// Show whether an identity has a permission on a resource, and why
     Can(command::access::Can),
-    /// Read, verify and export the audit chain
+    /// Read, verify and export the audit log
     #[command(subcommand)]
     Audit(command::audit::Verb),
-    /// Write the certificates, configuration files and units for the hosts of a new cluster
+    /// Generate certificates, configuration and systemd units for a new cluster
     Deploy(command::deploy::Args),
-    /// Make and renew certificates, if you have no certificate authority of your own
+    /// Create and renew TLS certificates, if you have no CA of your own
     #[command(subcommand)]
     Pki(command::pki::Verb),
-    /// Measure a cluster
+    /// Run benchmarks, such as failover time and coordinator throughput
     #[command(subcommand)]
     Bench(command::bench::Verb),
-    /// Test your own cluster with recorded histories and checkers, and write a report
+    /// Run consistency tests against your own cluster, and write a report
     Selftest(command::selftest::Args),
-    /// Run a whole test cluster on this machine
+    /// Run a complete test cluster (a lab) on this machine
     #[command(subcommand)]
     Lab(command::lab::Verb),
-    /// Show in a minute what Regent does
+    /// Demonstrate a failover on this machine, in about 20 seconds
     Demo(command::demo::Args),
-    /// Print a completion script for a shell
+    /// Print a shell completion script
     Completions(command::completions::Args),
-    /// For Regent's own build
+    /// Commands for Regent's own build and containers
     #[command(subcommand, hide = true)]
     Internal(command::internal::Verb),
 }

@@ -24,7 +24,7 @@ pub fn dispatch(context: &Context, command: Command) -> BoxFuture<'_, Outcome> {
         );
         if context.out.format == Format::Toml && !prints_toml {
             return Err(
-                CliError::usage("only `regent services show` prints TOML").hint("use -o json")
+                CliError::usage("only `regent services show` supports -o toml").hint("use -o json")
             );
         }
         match command {
@@ -108,9 +108,13 @@ fn exec(context: &Context, args: lab::Exec) -> BoxFuture<'_, Outcome> {
             }
             Err(error) => {
                 let why = error.to_string().trim().to_owned();
-                return Err(CliError::usage("cannot run this verb").because(why));
+                return Err(CliError::usage("cannot run this command").because(why));
             }
         };
-        dispatch(&Context::new(args.globals(context, cli.globals)?), cli.command).await
+        let context = Context::new(args.globals(context, cli.globals)?);
+        if let Some(notice) = cli.notice {
+            context.out.note(notice);
+        }
+        dispatch(&context, cli.command).await
     })
 }

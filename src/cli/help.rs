@@ -5,16 +5,20 @@
 
 use std::ffi::OsString;
 
-use clap::{Command, CommandFactory as _, FromArgMatches as _};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::{Args as _, Command, CommandFactory as _, FromArgMatches as _};
 
-use crate::args::Cli;
+use crate::args::{self, Cli};
+use crate::context::Globals;
+use crate::{foreign, help_all};
 
 /// The first group. Only its verbs have room for a description.
-const INCIDENT: &str =
+pub const INCIDENT: &str =
     "status explain approvals approve deny failover switchover evacuate operations pause resume";
+pub const INCIDENT_TITLE: &str = "In an incident";
 
 /// The other groups, with their verbs.
-const GROUPS: [(&str, &str); 10] = [
+pub const GROUPS: [(&str, &str); 10] = [
     ("Monitoring", "console doctor report notify"),
     ("Databases", "services instances restart reload reinit database verify wait"),
     ("Regions and sites", "failback moves partitions takeover"),
@@ -38,14 +42,57 @@ const USAGES: [(&str, &str); 5] = [
 const WINDOW_USAGE: &str = "--until <TIME> --reason <REASON> <--all|--tag <TAG>|...>";
 
 const MORE: &str = "\
-`regent VERB -h` is a summary of a verb. `regent VERB --help` adds examples and the global options,
-such as --endpoints, --config and -o json. `regent --version` prints the version.";
+`regent help --all` lists every command and subcommand with its description.
+`regent COMMAND -h` shows a summary of a command. `regent COMMAND --help` adds examples and the
+global options, such as --endpoints, --config and -o json. `regent --version` prints the version.";
+
+const BACKUP_NOTICE: &str = "\
+note: `regent backup` is an alias of `regent backup-state`. It saves the coordinators' state,
+not a database. To back up a database, run `regent agent backup` on the primary's host.";
+const RESTORE_NOTICE: &str = "\
+note: `regent restore` is an alias of `regent restore-state`. It restores the coordinators' state,
+not a database. To restore a database, use `regent database restore`.";
 
 /// Parses a command line. As in clap, the help is returned as an error.
 pub fn parse<T: Into<OsString> + Clone>(
     words: impl IntoIterator<Item = T>,
 ) -> Result<Cli, clap::Error> {
-    Cli::from_arg_matches(&command().try_get_matches_from(words)?)
+    let words: Vec<OsString> = words.into_iter().map(Into::into).collect();
+    let matches = command().try_get_matches_from(&words).map_err(|error| improve(error, &words))?;
+    let mut cli = Cli::from_arg_matches(&matches)?;
+    if matches!(cli.command, args::Command::Backup(_) | args::Command::Restore(_)) {
+        cli.notice = match typed_command(&words).as_deref() {
+            Some("backup") => Some(BACKUP_NOTICE),
+            Some("restore") => Some(RESTORE_NOTICE),
+            _ => None,
+        };
+    }
+    Ok(cli)
+}
+
+/// The top-level command as the user typed it, which may be an alias or an unknown word.
+///
+/// clap reports only the canonical name of a command. A parser that knows nothing but the global
+/// options skips them and their values, and returns the next word unchanged.
+fn typed_command(words: &[OsString]) -> Option<String> {
+    let parser = Globals::augment_args(Command::new("regent")).allow_external_subcommands(true);
+    let matches = parser.try_get_matches_from(words).ok()?;
+    matches.subcommand_name().map(str::to_owned)
+}
+
+/// Handles two cases that clap reports as an unknown command: `help --all`, because clap's `help`
+/// takes no options, and a command of another tool.
+fn improve(mut error: clap::Error, words: &[OsString]) -> clap::Error {
+    let unknown = match (error.kind(), error.get(ContextKind::InvalidSubcommand)) {
+        (ErrorKind::InvalidSubcommand, Some(ContextValue::String(name))) => name.clone(),
+        _ => return error,
+    };
+    match typed_command(words).as_deref() {
+        Some("help") if unknown == "--all" => return help_all::as_help(),
+        Some(typed) if typed == unknown => foreign::suggest(&mut error, typed),
+        _ => {}
+    }
+    error
 }
 
 fn command() -> Command {
@@ -58,12 +105,12 @@ fn command() -> Command {
 }
 
 fn overview(root: &Command) -> String {
-    let mut text = String::from("In an incident:\n");
+    let mut text = format!("{INCIDENT_TITLE}:\n");
     for name in INCIDENT.split(' ') {
         let about = root.find_subcommand(name).and_then(Command::get_about);
         text.push_str(&format!("  {name:<12}{}\n", about.cloned().unwrap_or_default()));
     }
-    text.push_str("\nOther verbs:\n");
+    text.push_str("\nOther commands:\n");
     for (title, verbs) in GROUPS {
         text.push_str(&format!("  {title:<19}{}\n", verbs.replace(' ', ", ")));
     }
@@ -78,7 +125,7 @@ fn shortened(parent: &str, mut verb: Command) -> Command {
     }
     let examples = verb.get_after_help().cloned().unwrap_or_default();
     verb.after_long_help(examples)
-        .after_help("--help shows all options, including the global ones.")
+        .after_help("Use --help for the full help, including the global options.")
         .mut_subcommands(|verb| shortened(&path, verb))
 }
 
@@ -116,6 +163,24 @@ mod tests {
             let text = help("regent", flag);
             assert_fits(&text);
             assert!(text.contains("In an incident:\n  status "), "{text}");
+            assert!(text.contains("regent help --all"), "{text}");
+            let incident = text.lines().skip_while(|line| !line.starts_with(INCIDENT_TITLE));
+            let line_count = incident.skip(1).take_while(|line| !line.is_empty()).count();
+            assert_eq!(line_count, INCIDENT.split(' ').count(), "a description wraps:\n{text}");
+        }
+    }
+
+    #[test]
+    fn only_the_aliases_backup_and_restore_get_a_notice() {
+        for (line, notice) in [
+            ("regent backup -o file", Some(BACKUP_NOTICE)),
+            ("regent -v --timeout 5s backup -f file", Some(BACKUP_NOTICE)),
+            ("regent restore --config c --from file", Some(RESTORE_NOTICE)),
+            ("regent --cert backup backup-state -f backup", None),
+            ("regent restore-state --config c --from restore", None),
+            ("regent agent backup --config c", None),
+        ] {
+            assert_eq!(parse(line.split(' ')).expect(line).notice, notice, "{line}");
         }
     }
 

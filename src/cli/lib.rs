@@ -10,7 +10,9 @@
 pub mod args;
 pub mod command;
 pub mod dispatch;
+mod foreign;
 mod help;
+mod help_all;
 pub mod reference;
 pub mod sealed;
 
@@ -58,7 +60,7 @@ fn end_without_memory() {
             .downcast_ref::<String>()
             .is_some_and(|text| text.ends_with("(os error 12)"))
         {
-            eprintln!("error: memory allocation failed: the system has no memory for a thread");
+            eprintln!("error: memory allocation failed: not enough memory to start a thread");
             std::process::abort();
         }
         usual(panic);
@@ -83,7 +85,8 @@ fn as_fencer() -> Option<ExitCode> {
     Some(outcome.unwrap_or_else(|why| {
         eprintln!("error: the fencer cannot run: {why}");
         eprintln!(
-            "hint: an agent starts it, or it is a container's command; `regent agent --help`"
+            "hint: the fencer is normally started by an agent, or as the command of a \
+             container; see `regent agent --help`"
         );
         ExitCode::from(error::Kind::Usage.exit_code())
     }))
@@ -95,10 +98,13 @@ const THREADS_KEPT: Duration = Duration::from_secs(24 * 3_600);
 
 fn run(cli: Cli) -> ExitCode {
     let context = Context::new(cli.globals);
+    if let Some(notice) = cli.notice {
+        context.out.note(notice);
+    }
     if matches!(cli.command, args::Command::Agent(_))
         && let Err(error) = regent_fencer::capability::withhold()
     {
-        let what = "cannot keep the agent's capability from its programs";
+        let what = "cannot prevent child processes from inheriting the agent's Linux capability";
         return context.fail(&error::CliError::internal(what).caused_by(error));
     }
     let mut builder = tokio::runtime::Builder::new_multi_thread();
