@@ -19,7 +19,9 @@ pub struct Sink {
 }
 
 fn missing(error: io::Error) -> CliError {
-    CliError::usage("cannot run age").caused_by(error).hint("install the package age")
+    CliError::usage("cannot run the encryption program `age`")
+        .caused_by(error)
+        .hint("install the `age` package")
 }
 
 fn said(stderr: &[u8]) -> String {
@@ -33,7 +35,8 @@ pub fn encrypter(keys: &[String]) -> Outcome<Option<Command>> {
     }
     // `age` would repeat it in its error.
     if keys.iter().any(|key| key.starts_with("AGE-SECRET-KEY")) {
-        return Err(CliError::usage("--encrypt-to has a secret key").hint("give its public key"));
+        return Err(CliError::usage("--encrypt-to was given a secret key")
+            .hint("specify the public key instead; it starts with age1"));
     }
     let mut age = Command::new("age");
     age.args(keys.iter().map(|key| format!("--recipient={key}")));
@@ -41,9 +44,9 @@ pub fn encrypter(keys: &[String]) -> Outcome<Option<Command>> {
     if tried.status.success() {
         return Ok(Some(age));
     }
-    Err(CliError::usage("--encrypt-to has no public key")
+    Err(CliError::usage("the value of --encrypt-to is not a valid public key")
         .because(said(&tried.stderr))
-        .hint("`age-keygen -o FILE` makes a key, and prints its public part, age1..."))
+        .hint("`age-keygen -o FILE` creates a key pair and prints the public key (age1...)"))
 }
 
 impl Write for Sink {
@@ -123,7 +126,8 @@ pub fn open(backup: &Path, identity: Option<&Path>) -> Outcome<Option<Opened>> {
     }
     let name = backup.display();
     let identity = identity.ok_or_else(|| {
-        CliError::usage(format!("{name} is encrypted")).hint("give its secret key: --identity FILE")
+        CliError::usage(format!("{name} is encrypted"))
+            .hint("specify the file that contains the secret key with --identity FILE")
     })?;
     let mut age = Command::new("age");
     age.args(["--decrypt", "--identity"]).arg(identity).arg("--").arg(backup);

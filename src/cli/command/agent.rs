@@ -44,24 +44,25 @@ A small configuration:
   port = 5432
   passfile = \"/var/lib/regent-agent/pgpass\"
 
-Stopping the agent leaves PostgreSQL running until its lease ends; a new start takes it over.
-SIGUSR1 is for a shutdown of the host: the agent hands its role over, stops PostgreSQL, and ends.
+If you stop the agent, PostgreSQL keeps running (a primary only until its lease expires), and a
+restarted agent takes it over. Send SIGUSR1 before a shutdown of the host: the agent then hands the
+primary role to another instance, stops PostgreSQL, and exits.
 "
 )]
 pub struct Args {
     #[command(subcommand)]
     verb: Option<Verb>,
-    /// Configuration of the agent
+    /// The agent's configuration file
     #[arg(long, value_name = "AGENT.TOML", required = true)]
     config: Option<PathBuf>,
-    /// Check configuration and certificates, access rules too, as PostgreSQL reads them; start nothing
+    /// Check the configuration, certificates and pg_hba rules, then exit without starting anything
     #[arg(long)]
     check: bool,
-    /// Be the first process of a container: restart the agent when it exits or its files change,
-    /// and stop PostgreSQL on SIGTERM
+    /// Run as the first process of a container: restart the agent when it exits or its files
+    /// change, and stop PostgreSQL on SIGTERM
     #[arg(long, conflicts_with = "check")]
     container: bool,
-    /// What is logged: info, debug, or a filter like info,regent_agent=debug
+    /// Log level (info, debug), or a filter such as info,regent_agent=debug
     #[arg(long, value_name = "FILTER", default_value = "info")]
     log: String,
 }
@@ -69,38 +70,40 @@ pub struct Args {
 /// Verbs below `agent`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Make the first data directory of a service, and leave it closed
+    /// Create the first data directory of a new service, closed to clients
     Init(InitArgs),
-    /// Take over an existing PostgreSQL; without --yes only show what would change
+    /// Bring an existing PostgreSQL server under Regent's control (a dry run without --yes)
     #[command(after_help = "\
 Examples:
-  regent agent adopt --config agent.toml                                # looks, changes nothing
-  regent agent adopt --config agent.toml --yes --prepare --replace-access   # the primary: it goes on
+  regent agent adopt --config agent.toml   # dry run
+  regent agent adopt --config agent.toml --yes --prepare --replace-access   # primary keeps running
   regent agent adopt --config agent.toml --yes --interrupt --replace-access
 
-Prepare the primary, adopt its standbys and start their agents; then the primary, and its agent. What
-is adopted is stopped: clients are cut from the primary's stop until the first grant, which comes when
-the agents of all declared instances have reported.
+First run --prepare on the primary. Then adopt the standbys and start their agents. Finally, adopt
+the primary and start its agent. Adopting a server stops it. Clients cannot connect from the moment
+the primary stops until Regent assigns the primary role, which it does once the agents of all
+declared instances have reported.
 ")]
     Adopt(AdoptArgs),
-    /// Turn an instance back into an ordinary PostgreSQL; without --yes only show what would change
+    /// Turn an instance back into an unmanaged PostgreSQL server (a dry run without --yes)
     #[command(after_help = "\
 Examples:
-  regent pause orders --reason \"release\"            # then stop the agents, the standbys' first
-  regent agent release --config agent.toml --yes     # on each host: stops it, leaves it closed
-  regent services delete orders --yes                # when the lease is over
-  regent agent release --config agent.toml --yes     # on each host again: opens it
+  regent pause orders --reason \"release\"           # then stop the agents, standbys first
+  regent agent release --config agent.toml --yes   # on every host: stops PostgreSQL
+  regent services delete orders --yes              # after the primary's lease has expired
+  regent agent release --config agent.toml --yes   # on every host again: allows client logins
 ")]
     Release(ReleaseArgs),
-    /// Take a base backup with the program of the table `backup`, or list the backups
+    /// Take a base backup with the configured backup program, or list backups
     Backup(super::agent_backup::Args),
-    /// Let a superuser log in on this host, to repair a primary that stays closed
+    /// Allow a local superuser login, to repair a primary that stays closed to clients
     #[command(after_help = "\
 Examples:
-  regent pause orders --reason repair              # the role stays here meanwhile
+  regent pause orders --reason repair              # prevents a failover during the repair
   regent agent admit postgres --config agent.toml
 
-The admission ends when the primary opens or loses its role, and after an hour. Clients stay out.
+The login is allowed until the primary opens to clients or loses its role, and for at most an hour.
+Other clients still cannot connect.
 ")]
     Admit(AdmitArgs),
 }
@@ -108,9 +111,9 @@ The admission ends when the primary opens or loses its role, and after an hour. 
 /// Options of `agent admit`.
 #[derive(Debug, clap::Args)]
 pub struct AdmitArgs {
-    /// The superuser
+    /// Name of the superuser role
     role: String,
-    /// Configuration of the agent
+    /// The agent's configuration file
     #[arg(long, value_name = "AGENT.TOML")]
     config: PathBuf,
 }
@@ -118,13 +121,13 @@ pub struct AdmitArgs {
 /// Options of `agent release`.
 #[derive(Debug, clap::Args)]
 pub struct ReleaseArgs {
-    /// Configuration of the agent
+    /// The agent's configuration file
     #[arg(long, value_name = "AGENT.TOML")]
     config: PathBuf,
-    /// Do it
+    /// Make the changes; without this flag, the command is a dry run
     #[arg(long)]
     yes: bool,
-    /// How long its orderly stop may take
+    /// Maximum time to wait for a clean shutdown of PostgreSQL
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = crate::duration::parse)]
     stop_within: std::time::Duration,
 }
@@ -132,30 +135,31 @@ pub struct ReleaseArgs {
 /// Options of `agent adopt`.
 #[derive(Debug, clap::Args)]
 pub struct AdoptArgs {
-    /// Configuration of the agent
+    /// The agent's configuration file
     #[arg(long, value_name = "AGENT.TOML")]
     config: PathBuf,
-    /// Do it
+    /// Make the changes; without this flag, the command is a dry run
     #[arg(long)]
     yes: bool,
-    /// Only make Regent's roles and passfile in a running primary. The primary goes on, and its
-    /// standbys can be adopted before it
+    /// Only create Regent's roles and password file. The primary keeps running, so you can adopt
+    /// its standbys first
     #[arg(long, conflicts_with = "interrupt")]
     prepare: bool,
-    /// Allow a running server to be stopped, which ends its clients' sessions
+    /// Allow stopping a running server, which disconnects its clients
     #[arg(long)]
     interrupt: bool,
-    /// Allow the removal of rules in pg_hba.conf that client_hba does not have
+    /// Allow removing pg_hba.conf rules that are not listed in client_hba
     #[arg(long)]
     replace_access: bool,
-    /// Superuser that makes Regent's roles in a running server, over its socket and without a
-    /// password
+    /// Superuser that creates Regent's roles in a running server. It must be able to log in over
+    /// the Unix socket without a password
     #[arg(long, value_name = "ROLE", default_value = "postgres")]
     superuser: String,
-    /// Its postgresql.conf, if that is neither in the data directory nor named by its last start
+    /// Path of postgresql.conf, if it is not in the data directory and was not specified when the
+    /// server last started
     #[arg(long, value_name = "FILE")]
     config_file: Option<PathBuf>,
-    /// How long its orderly stop may take
+    /// Maximum time to wait for a clean shutdown of PostgreSQL
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = crate::duration::parse)]
     stop_within: std::time::Duration,
 }
@@ -163,36 +167,37 @@ pub struct AdoptArgs {
 /// Options of `agent init`.
 #[derive(Debug, clap::Args)]
 pub struct InitArgs {
-    /// Configuration of the agent
+    /// The agent's configuration file
     #[arg(long, value_name = "AGENT.TOML")]
     config: PathBuf,
-    /// Ask the nodes, and make it only on the first instance of a service that never had a primary;
-    /// safe to repeat
+    /// Create the database only if the coordinators confirm that this is the first instance of a
+    /// service that has never had a primary. Safe to repeat
     #[arg(long)]
     if_new: bool,
-    /// Write the major version of the data into this file, if there is data
+    /// Write the data directory's PostgreSQL major version to this file, if data exists
     #[arg(long, value_name = "FILE")]
     version_file: Option<PathBuf>,
-    /// Also make a user for an application
+    /// Also create this user for an application
     #[arg(long, value_name = "USER", requires = "app_database", requires = "app_password_file")]
     app_user: Option<String>,
-    /// Database to make for --app-user, which owns it
+    /// Database to create, owned by --app-user
     #[arg(long, value_name = "NAME")]
     app_database: Option<String>,
-    /// File with the password of --app-user in its first line
+    /// File whose first line is the password of --app-user
     #[arg(long, value_name = "FILE")]
     app_password_file: Option<PathBuf>,
-    /// Also make a superuser for operators, with a password
+    /// Also create this superuser, with a password, for administrators
     #[arg(long, value_name = "USER", requires = "admin_password_file")]
     admin_user: Option<String>,
-    /// File with the password of --admin-user in its first line
+    /// File whose first line is the password of --admin-user
     #[arg(long, value_name = "FILE")]
     admin_password_file: Option<PathBuf>,
-    /// Make no database, and write only the passfile: the service follows an outside primary as this role
+    /// Replication role for a service that follows an external primary. Writes only the password
+    /// file, and creates no database
     #[arg(long, value_name = "USER", requires = "follow_password_file",
         conflicts_with_all = ["if_new", "app_user", "admin_user"])]
     follow_user: Option<String>,
-    /// File with the password of --follow-user in its first line
+    /// File whose first line is the password of --follow-user
     #[arg(long, value_name = "FILE", requires = "follow_user")]
     follow_password_file: Option<PathBuf>,
 }
@@ -211,7 +216,9 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let config = match AgentFile::read(&path).map_err(|error| unusable(&path, error))? {
         AgentFile::Postgres(config) => *config,
         AgentFile::Other(_) if args.container => {
-            return Err(CliError::usage("--container needs the table `postgres`"));
+            return Err(CliError::usage(
+                "--container requires a [postgres] section in the agent's configuration",
+            ));
         }
         AgentFile::Other(config) if args.check => return check_other(context, &path, &config),
         AgentFile::Other(config) => {
@@ -243,7 +250,7 @@ fn check_other(context: &Context, path: &Path, config: &OtherConfig) -> Outcome 
     let instance = &config.instance;
     context.out.value(
         || json!({ "ok": true, "service": config.service, "instance": instance, "notes": [] }),
-        || format!("{}: instance {instance} is well configured", path.display()),
+        || format!("{}: the configuration of instance {instance} is valid", path.display()),
     );
     Ok(())
 }
@@ -254,7 +261,8 @@ async fn serve(
     mut stop: Stop,
     telemetry: telemetry::Telemetry,
 ) -> Outcome {
-    let program = std::env::current_exe().or_internal(|| "cannot find this program".to_owned())?;
+    let program = std::env::current_exe()
+        .or_internal(|| "cannot find the path of the regent executable".to_owned())?;
     let ended =
         regent_agent::run(config, program.clone(), tls, async move { stop.told().await }).await;
     if matches!(ended, Err(StartError::DataReplaced | StartError::FencerOutdated)) {
@@ -264,7 +272,7 @@ async fn serve(
         let again =
             || Err(std::process::Command::new(program).args(std::env::args_os().skip(1)).exec());
         let Err(error) = regent_fencer::capability::lend::<std::convert::Infallible>(again);
-        return Err(CliError::internal("the agent cannot start again").caused_by(error));
+        return Err(CliError::internal("the agent cannot restart itself").caused_by(error));
     }
     ended.map_err(|error| CliError::refused("the agent cannot run").caused_by(error))
 }
@@ -276,12 +284,16 @@ fn log<P>(config: &AgentConfig<P>, directives: String) -> Outcome<telemetry::Tel
 }
 
 async fn be_parent(config: PathBuf) -> Outcome {
-    let program = std::env::current_exe().or_internal(|| "cannot find this program".to_owned())?;
+    let program = std::env::current_exe()
+        .or_internal(|| "cannot find the path of the regent executable".to_owned())?;
     let args = std::env::args_os().skip(1).filter(|word| word != "--container").collect();
     let ended = Parent { program, args, config }.run().await;
     match ended.or_internal(|| "cannot start the agent".to_owned())? {
         true => Ok(()),
-        false => Err(CliError::refused("the agent has failed").hint("the lines above say why")),
+        false => {
+            Err(CliError::refused("the agent has failed")
+                .hint("see the log lines above for the cause"))
+        }
     }
 }
 
@@ -289,15 +301,16 @@ async fn admit(context: &Context, AdmitArgs { role, config }: AdmitArgs) -> Outc
     let config = read(&config)?;
     regent_agent::admit(&config, &role)
         .await
-        .map_err(|why| CliError::refused(format!("{role} is not admitted")).because(why))?;
+        .map_err(|why| CliError::refused(format!("cannot allow {role} to log in")).because(why))?;
     let (port, socket_dir) = (config.postgres.port, &config.postgres.socket_dir);
     let text = || {
         let psql = |host: &str| format!("psql -h {host} -p {port} -U {role} postgres");
         let local = socket_dir.as_ref().map(|dir| psql(&dir.display().to_string()));
-        let local = local.map(|it| format!("\n  as root or as PostgreSQL's user: {it}"));
+        let local =
+            local.map(|it| format!("\n  as root or as the OS user that runs PostgreSQL: {it}"));
         format!(
-            "{role} may log in on this host:{}\n  with its password: {}\n\
-             Commits wait for the standbys. To repair without them: SET synchronous_commit = local",
+            "{role} can now log in on this host:{}\n  with its password: {}\nCommits wait for \
+             the standbys. To commit without them, run: SET synchronous_commit = local",
             local.unwrap_or_default(),
             psql("127.0.0.1")
         )
@@ -309,21 +322,23 @@ async fn admit(context: &Context, AdmitArgs { role, config }: AdmitArgs) -> Outc
 async fn check(context: &Context, path: &Path, config: &AgentConfig) -> Outcome {
     let found = regent_agent::check(config).await;
     let found = found.map_err(|error| {
-        CliError::usage("PostgreSQL's programs cannot judge the configuration").caused_by(error)
+        CliError::usage("cannot run PostgreSQL's programs to check the configuration")
+            .caused_by(error)
     })?;
     let mut causes: Vec<String> = found.errors().into_iter().map(str::to_owned).collect();
     // Only the check refuses this. An agent must start without its hook, or its primary would end.
     let backup = config.backup.as_ref().and_then(|it| it.program.first());
     for (key, program) in [("hooks.role", config.hooks.role.first()), ("backup.program", backup)] {
         if let Some(program) = program.filter(|it| !hook::can_run(Path::new(it))) {
-            causes.push(format!("{key}: {program:?} is not the whole path of an executable file"));
+            causes
+                .push(format!("{key}: {program:?} is not the absolute path of an executable file"));
         }
     }
     let flaw =
         config.http.tls.as_ref().and_then(|it| regent_rpc::tls::PublicTls::flaw(&it.cert, &it.key));
     causes.extend(flaw.map(|error| format!("http.tls: {error}")));
     if !causes.is_empty() {
-        let what = format!("{} has to be corrected", path.display());
+        let what = format!("the configuration in {} has errors", path.display());
         return Err(CliError { causes, ..CliError::usage(what) });
     }
     let low: Vec<String> = found.low.iter().map(ToString::to_string).collect();
@@ -333,10 +348,10 @@ async fn check(context: &Context, path: &Path, config: &AgentConfig) -> Outcome 
     let value =
         json!({ "ok": true, "service": config.service, "instance": instance, "notes": notes });
     let text = || {
-        let how = "a standby is started with that all the same, a primary is not";
+        let how = "a standby is still started, with the required value, but a primary is not";
         let notes = low.iter().map(|note| format!("{note}; {how}")).chain(others.clone());
         let notes: String = notes.map(|note| format!("note: {note}\n")).collect();
-        format!("{notes}{}: instance {instance} is well configured", path.display())
+        format!("{notes}{}: the configuration of instance {instance} is valid", path.display())
     };
     context.out.value(|| value, text);
     Ok(())
@@ -378,7 +393,9 @@ async fn init(context: &Context, args: InitArgs) -> Outcome {
     let config = read(&args.config)?;
     if let Some((user, file)) = args.follow_user.zip(args.follow_password_file) {
         let written = regent_agent::init_passfile(&config, user, &password(&file)?).await;
-        written.map_err(|error| CliError::refused("no passfile was written").caused_by(error))?;
+        written.map_err(|error| {
+            CliError::refused("cannot write the password file").caused_by(error)
+        })?;
         let path = config.postgres.passfile.display().to_string();
         context.out.value(
             || json!({ "passfile": path }),
@@ -401,12 +418,13 @@ async fn init(context: &Context, args: InitArgs) -> Outcome {
         let _telemetry = log(&config, "info".to_owned())?;
         tokio::select! {
             made = regent_agent::init_if_new(&config, tls, options) => made,
-            () = stop.told() => return Err(CliError::refused("the init was interrupted")),
+            () = stop.told() => return Err(CliError::refused("the initialization was interrupted")),
         }
     } else {
         regent_agent::init(&config, options).await.map(|()| Bootstrap::Made)
     };
-    let made = made.map_err(|error| CliError::refused("no database was made").caused_by(error))?;
+    let made =
+        made.map_err(|error| CliError::refused("cannot create the database").caused_by(error))?;
     let dir = config.postgres.data_dir.display().to_string();
     if let Some(file) = &args.version_file
         && let Ok(version) = std::fs::read(config.postgres.data_dir.join("PG_VERSION"))
@@ -415,7 +433,7 @@ async fn init(context: &Context, args: InitArgs) -> Outcome {
     }
     if let Bootstrap::Skipped(why) = made {
         let value = || json!({ "data_dir": dir, "to_correct": [], "skipped": why });
-        context.out.value(value, || format!("no database is needed: {why}"));
+        context.out.value(value, || format!("skipped creating a database: {why}"));
         return Ok(());
     }
     // The database is made, even if its agent could not run yet. The operator is told what to
@@ -425,9 +443,12 @@ async fn init(context: &Context, args: InitArgs) -> Outcome {
         Err(error) => vec![error.to_string()],
     };
     let text = || {
-        let wrong: String = wrong.iter().map(|one| format!("to be corrected: {one}\n")).collect();
+        let wrong: String = wrong
+            .iter()
+            .map(|one| format!("fix this before you start the agent: {one}\n"))
+            .collect();
         let run = format!("`regent agent --config {}`", args.config.display());
-        format!("{wrong}made {dir}, closed; {run} runs it")
+        format!("{wrong}created {dir}, closed to clients; start it with {run}")
     };
     context.out.value(|| json!({ "data_dir": dir, "to_correct": wrong }), text);
     Ok(())
@@ -448,8 +469,8 @@ async fn adopt(context: &Context, args: AdoptArgs) -> Outcome {
     };
     let failed = |error| {
         CliError::refused(
-            "the adoption failed; what was replaced lies in state_dir, and the same \
-                           command goes on where it ended",
+            "the adoption failed; the replaced files are saved in state_dir. Run the same \
+             command again to continue from where it stopped",
         )
         .caused_by(error)
     };
@@ -473,7 +494,9 @@ async fn adopt(context: &Context, args: AdoptArgs) -> Outcome {
     if survey.obstacles.is_empty() {
         return Ok(());
     }
-    Err(CliError::refused("nothing was changed: see what speaks against the adoption"))
+    Err(CliError::refused(
+        "cannot adopt this server, so nothing was changed; fix the obstacles listed above",
+    ))
 }
 
 /// The survey, for people.
@@ -481,11 +504,11 @@ fn told(config: &AgentConfig, adoption: &Adoption, file: &Path) -> String {
     let survey = &adoption.survey;
     let role = if survey.is_standby { "standby" } else { "primary" };
     let how = match &survey.running {
-        Some(running) => format!("runs as process {}", running.pid),
+        Some(running) => format!("is running (PID {})", running.pid),
         None => "is stopped".to_owned(),
     };
     let mut text = format!(
-        "{}: PostgreSQL {}, system {}, a {role} that {how}\n",
+        "{}: PostgreSQL {}, system identifier {}, a {role} that {how}\n",
         config.postgres.data_dir.display(),
         survey.version,
         survey.system_identifier
@@ -502,16 +525,20 @@ fn told(config: &AgentConfig, adoption: &Adoption, file: &Path) -> String {
     let start = format!("`regent agent --config {}`", file.display());
     text += &match (adoption.done, adoption.stopped_for) {
         (true, Some(time)) => {
-            format!("adopted; stopped for {} ms by now: start {start} at once", time.as_millis())
+            format!(
+                "adopted; PostgreSQL has been stopped for {} ms, so run {start} now",
+                time.as_millis()
+            )
         }
-        (true, None) => format!("adopted, closed; {start} runs it"),
+        (true, None) => format!("adopted, and closed to clients; start it with {start}"),
         (false, _) if adoption.prepared => {
             let passfile = config.postgres.passfile.display().to_string();
             format!(
-                "prepared, and it goes on: copy {passfile} to its standbys' hosts, then adopt them"
+                "prepared; the primary keeps running. Copy {passfile} to the standbys' hosts, \
+                 then adopt the standbys"
             )
         }
-        (false, _) => "nothing was changed; --yes does it".to_owned(),
+        (false, _) => "nothing was changed; add --yes to adopt the server".to_owned(),
     };
     text
 }
@@ -519,8 +546,10 @@ fn told(config: &AgentConfig, adoption: &Adoption, file: &Path) -> String {
 async fn release(context: &Context, args: ReleaseArgs) -> Outcome {
     let config = read(&args.config)?;
     let tls = load(&config)?;
-    let program = std::env::current_exe().or_internal(|| "cannot find this program".to_owned())?;
-    let failed = |error| CliError::refused("the release failed half-way").caused_by(error);
+    let program = std::env::current_exe()
+        .or_internal(|| "cannot find the path of the regent executable".to_owned())?;
+    let failed =
+        |error| CliError::refused("the release failed, and may be partly done").caused_by(error);
     let release = regent_agent::release(&config, tls, program, args.yes, args.stop_within);
     let release = release.await.map_err(failed)?;
     let (dir, service) = (config.postgres.data_dir.display().to_string(), &config.service);
@@ -537,16 +566,20 @@ async fn release(context: &Context, args: ReleaseArgs) -> Outcome {
             let lines = release.obstacles.iter().map(|line| format!("speaks against it: {line}"));
             lines.collect::<Vec<_>>().join("\n")
         }
-        (true, _) => format!("{dir} is an ordinary {role} now: start it as you like"),
-        (false, true) => format!(
-            "{dir} lies stopped and closed, as a {role}; delete {service}, then the same again \
-             with --yes opens it"
+        (true, _) => format!(
+            "{dir} is an ordinary {role} now; Regent no longer manages it, so start it yourself"
         ),
-        (false, false) => format!("{dir} would be stopped, as a {role}; --yes does it"),
+        (false, true) => format!(
+            "{dir} ({role}) is stopped and closed to clients; delete the service {service}, \
+             then run this command again with --yes to allow client logins"
+        ),
+        (false, false) => format!("{dir} ({role}) would be stopped; add --yes to stop it"),
     };
     context.out.value(|| value, text);
     if release.obstacles.is_empty() {
         return Ok(());
     }
-    Err(CliError::refused("nothing was changed: see what speaks against the release"))
+    Err(CliError::refused(
+        "cannot release this instance, so nothing was changed; fix the obstacles listed above",
+    ))
 }

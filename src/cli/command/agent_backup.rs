@@ -17,24 +17,26 @@ use crate::render::{progress, text};
 #[command(after_help = "\
 Examples:
   regent agent backup --config agent.toml                       # on the primary's host
-  regent agent backup --config agent.toml --if-older-than 24h   # from a timer on each host
+  regent agent backup --config agent.toml --if-older-than 24h   # from a timer on every host
   regent agent backup --config agent.toml --list
   regent agent backup --config agent.toml --test                # checks the backup program
 ")]
 pub struct Args {
-    /// Configuration of the agent
+    /// The agent's configuration file
     #[arg(long, value_name = "AGENT.TOML")]
     config: PathBuf,
-    /// Do nothing on a standby, or if a backup of the present data is newer than this
+    /// Skip the backup on a standby, or if the current database has a backup newer than this
     #[arg(long, value_name = "TIME", value_parser = crate::duration::parse)]
     if_older_than: Option<Duration>,
-    /// List the backups, and take none
+    /// List the backups instead of taking one
     #[arg(long, conflicts_with = "if_older_than")]
     list: bool,
-    /// First begin a new archive, or take over the one of another database with this service's name
+    /// Before the backup, start a new archive, or take over the archive of another database that
+    /// used this service's name
     #[arg(long, conflicts_with_all = ["if_older_than", "list"])]
     claim_archive: bool,
-    /// Test the backup program against its contract, with small clusters and an archive of the test's own
+    /// Test that the backup program meets Regent's requirements, using small test databases and a
+    /// separate archive
     #[arg(long, conflicts_with_all = ["if_older_than", "list", "claim_archive"])]
     test: bool,
 }
@@ -48,7 +50,7 @@ fn as_json(it: &Backup) -> Value {
 
 fn line(it: &Backup) -> String {
     format!(
-        "{} of {}: PostgreSQL {}, {} MiB{}",
+        "{} (finished {}): PostgreSQL {}, {} MiB{}",
         it.id,
         text::second(it.ended.0),
         it.version,
@@ -60,22 +62,22 @@ fn line(it: &Backup) -> String {
 /// Passes the warnings of the backup program on.
 fn warn(context: &Context, backup: &Backup) {
     for warning in &backup.warnings {
-        context.out.note(&format!("the backup program warns: {warning}"));
+        context.out.note(&format!("warning from the backup program: {warning}"));
     }
     if let Some(damage) = backup.damage_text() {
-        context
-            .out
-            .note(&format!("warning: {damage}; restores take a clean one. See `regent doctor`"));
+        context.out.note(&format!(
+            "warning: {damage}; restores use an undamaged backup instead. See `regent doctor`"
+        ));
     }
 }
 
 async fn test(context: &Context, config: &AgentConfig) -> Outcome {
     if config.backup.is_none() {
-        return Err(CliError::usage("the agent's file has no [backup] table"));
+        return Err(CliError::usage("the agent's configuration has no [backup] section"));
     }
     let name = format!("regent-test-{}-{}", crate::instant::now_ms(), std::process::id());
     let (left, mut stop) =
-        (format!("remove the archive {name} from the repository"), Stop::listen()?);
+        (format!("remove the test archive {name} from the backup repository"), Stop::listen()?);
     let passed = std::sync::Mutex::new(Vec::new());
     let tell = |rule| {
         context.out.note(&format!("passed: {rule}"));
@@ -85,15 +87,15 @@ async fn test(context: &Context, config: &AgentConfig) -> Outcome {
         tested = regent_agent::test_backup_program(config, &name, tell) => {
             tested.err().map(|it| CliError::refused(format!("failed: {}", it.rule)).because(it.why))
         }
-        () = stop.told() => Some(CliError::refused("the test is interrupted")),
+        () = stop.told() => Some(CliError::refused("the test was interrupted")),
     };
     if let Some(failure) = failure {
         return Err(
-            failure.hint(format!("docs/backups.md has the contract; {left}, if it is there"))
+            failure.hint(format!("see docs/backups.md for the requirements; {left}, if it exists"))
         );
     }
     let passed = passed.into_inner().unwrap_or_default();
-    let page = || format!("the backup program keeps the contract; {left}");
+    let page = || format!("the backup program passed all tests; {left}");
     context.out.value(|| json!({ "passed": passed, "archive": name }), page);
     Ok(())
 }
@@ -112,9 +114,10 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         let one =
             |(it, leads): &(Backup, bool)| json!({ "backup": as_json(it), "is_current": leads });
         let page = || {
-            let old = |leads: bool| if leads { "" } else { " (does not lead to the present data)" };
+            let old =
+                |leads: bool| if leads { "" } else { " (not in the history of the current data)" };
             let lines: Vec<_> = all.iter().map(|(it, leads)| line(it) + old(*leads)).collect();
-            if lines.is_empty() { "there is no backup".to_owned() } else { lines.join("\n") }
+            if lines.is_empty() { "there are no backups".to_owned() } else { lines.join("\n") }
         };
         context.out.value(|| all.iter().map(one).collect(), page);
         return Ok(());
@@ -135,12 +138,18 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let (backup, is_new, said) =
         match taken.map_err(|error| CliError::refused("no backup was taken").caused_by(error))? {
             Taken::NotPrimary if args.if_older_than.is_none() => {
-                return Err(CliError::refused(standby)
-                    .hint("run it on the primary's host; a service that follows has none"));
+                return Err(CliError::refused(standby).hint(
+                    "run this command on the primary's host; a service that follows an \
+                         external primary has no primary of its own to back up",
+                ));
             }
             Taken::NotPrimary => (None, false, standby),
-            Taken::Recent(it) => (Some(as_json(&it)), false, format!("new enough: {}", line(&it))),
-            Taken::New(it) => (Some(as_json(&it)), true, format!("taken: {}", line(&it))),
+            Taken::Recent(it) => (
+                Some(as_json(&it)),
+                false,
+                format!("skipped, because a recent backup exists: {}", line(&it)),
+            ),
+            Taken::New(it) => (Some(as_json(&it)), true, format!("backup taken: {}", line(&it))),
         };
     context.out.value(|| json!({ "taken": is_new, "backup": backup }), || said);
     Ok(())

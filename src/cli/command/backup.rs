@@ -30,28 +30,29 @@ use crate::{audit, sealed};
 Examples:
   regent backup-state -f regent.backup
   regent backup-state --file regent.backup -o json
-  regent backup-state -f state.age --encrypt-to age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p
+  regent backup-state -f state.age --encrypt-to age1...
 
-The file holds the state of the nodes, and the audit chain as far as they keep it: encrypt it, or
-keep it as you keep your secrets. If audit records cannot be had, the command still saves the state.
-It then warns and exits with 0, and `audit.complete` is false in its JSON.
-`regent restore-state --config node.toml --from FILE` checks it without changing anything.
+The file contains the coordinators' state and the audit records that they still keep. It contains no
+database data. Encrypt it, or store it as you store other secrets. If some audit records cannot be
+read, the command still saves the state: it prints a warning, exits with 0, and sets
+`audit.complete` to false in the JSON output.
+To verify a backup without changing anything: `regent restore-state --config node.toml --from FILE`.
 ")]
 pub struct Args {
-    /// Where to; an existing file is not overwritten
+    /// File to write. An existing file is replaced only with --overwrite
     #[arg(short, long, value_name = "FILE")]
     pub file: Option<PathBuf>,
-    /// The same as --file, or how results are printed: table, json
+    /// File to write (the same as --file), or the output format: table or json
     #[arg(short, long, default_value = "table", hide_default_value = true,
           value_name = "FILE or FORMAT", value_parser = Destination::parse)]
     pub output: Destination,
     /// Overwrite an existing file
     #[arg(long = "overwrite", alias = "force")]
     pub force: bool,
-    /// Encrypt it for this public key of age. Repeat it for more keys
+    /// Encrypt the backup with this age public key. Repeat the option for more keys
     #[arg(long, value_name = "KEY")]
     pub encrypt_to: Vec<String>,
-    /// Leave out the audit records before the newest 10,000
+    /// Save only the state and the newest 10,000 audit records
     #[arg(long)]
     pub state_only: bool,
 }
@@ -62,17 +63,15 @@ impl Args {
             (Some(file), Destination::Format(_)) => Ok(file.clone()),
             (None, Destination::File(file)) => Ok(file.clone()),
             (Some(_), Destination::File(file)) => {
-                Err(CliError::usage("two files are named for one backup")
+                Err(CliError::usage("both --file and -o specify a backup file")
                     .because(format!(
-                        "{:?} is no format: -o takes table or json, or the file",
+                        "-o takes {:?} as a file name, because it is neither table nor json",
                         file
                     ))
-                    .hint("give either --file or -o"))
+                    .hint("specify the file with either --file or -o"))
             }
-            (None, Destination::Format(_)) => {
-                Err(CliError::usage("no file is named")
-                    .hint("name it: regent backup-state -f FILE"))
-            }
+            (None, Destination::Format(_)) => Err(CliError::usage("no backup file was specified")
+                .hint("use: regent backup-state -f FILE")),
         }
     }
 }
@@ -81,8 +80,8 @@ impl Args {
 pub async fn run(context: &Context, args: Args) -> Outcome {
     let path = &args.path()?;
     if path.exists() && !args.force {
-        return Err(CliError::usage(format!("{} exists already", path.display()))
-            .hint("give another name, or --overwrite"));
+        return Err(CliError::usage(format!("{} already exists", path.display()))
+            .hint("choose another file name, or add --overwrite"));
     }
     // A wrong key is refused before any node is asked.
     sealed::encrypter(&args.encrypt_to)?;
@@ -97,7 +96,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let renamed = saved.and_then(|saved| {
         let bytes = target.file.metadata().or_internal(|| cannot_write(&unfinished))?.len();
         regent_files::rename(&unfinished, path)
-            .or_internal(|| format!("cannot name {}", path.display()))?;
+            .or_internal(|| format!("cannot rename the finished backup to {}", path.display()))?;
         Ok((saved, bytes))
     });
     // Best effort: the error that matters is the one being returned.
@@ -107,7 +106,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
 }
 
 async fn fetch_state(context: &Context, cluster: &Cluster) -> Outcome<(v1::BackupHeader, Vec<u8>)> {
-    let what = "take a backup";
+    let what = "back up the coordinators' state";
     let request = v1::BackupRequest {};
     let mut chunks = cluster.stream(what, method::BACKUP, &request).await?;
     let (mut header, mut snapshot, mut bar) = (None, Vec::new(), progress::hidden());
@@ -124,11 +123,12 @@ async fn fetch_state(context: &Context, cluster: &Cluster) -> Outcome<(v1::Backu
         bar.set_position(snapshot.len() as u64);
     };
     bar.finish_and_clear();
-    ended.map_err(|status| from_status(what, "the node", &status))?;
-    let header = header.ok_or_else(|| CliError::internal("the node sent no backup"))?;
+    ended.map_err(|status| from_status(what, "the coordinator", &status))?;
+    let header =
+        header.ok_or_else(|| CliError::internal("the coordinator did not send a valid backup"))?;
     if header.size != snapshot.len() as u64 {
         return Err(CliError::internal("the backup is incomplete").because(format!(
-            "{} of {} bytes came",
+            "received {} of {} bytes",
             snapshot.len(),
             header.size
         )));
@@ -186,10 +186,15 @@ async fn save(
         Ok(state) => state,
         Err(SnapshotError::TooNew { .. }) => {
             target.write_bare(snapshot)?;
-            let problem = (!state_only).then(|| "this program is older than the nodes".to_owned());
+            let problem = (!state_only)
+                .then(|| "this regent binary is older than the coordinators".to_owned());
             return Ok(Saved { coverage: None, problem });
         }
-        Err(error) => return Err(CliError::internal("the node sent no backup").caused_by(error)),
+        Err(error) => {
+            return Err(
+                CliError::internal("the coordinator did not send a valid backup").caused_by(error)
+            );
+        }
     };
     let window = Coverage::of_window(state.audit());
     let problem = if state_only || window.missing.is_empty() {
@@ -206,12 +211,12 @@ async fn save(
                     .caused_by(error)
                     .hint("--state-only saves the state without the older audit records"));
             }
-            Err(error) => Some(format!("they do not verify: {error}")),
+            Err(error) => Some(format!("the records failed verification: {error}")),
         }
     } else {
         Some(format!(
-            "at feature level {}, a backup keeps the format of the release before. Save them with \
-             `regent audit export`",
+            "at feature level {}, backups use the previous release's format, which cannot hold \
+             these records. Save them with `regent audit export`",
             state.level()
         ))
     };
@@ -239,7 +244,7 @@ async fn save_chain(
     let coverage = writer.finish(kept_from)?;
     let problem = (!coverage.missing.is_empty()).then(|| match failure {
         Some(error) => [vec![error.what], error.causes].concat().join(": "),
-        None => "no node that answered has them".to_owned(),
+        None => "none of the reachable coordinators has these records".to_owned(),
     });
     Ok(Saved { coverage: Some(coverage), problem })
 }
@@ -282,7 +287,7 @@ fn report(context: &Context, path: &Path, bytes: u64, header: &v1::BackupHeader,
         let missing = missing.unwrap_or_else(|| "all but the newest 10,000 records".to_owned());
         context
             .out
-            .note(&format!("warning: the backup lacks {missing} of the audit chain: {problem}"));
+            .note(&format!("warning: the backup is missing {missing} of the audit log: {problem}"));
     }
     let revision = header.stamp.map(|stamp| stamp.revision).unwrap_or_default();
     context.out.value(
@@ -297,8 +302,8 @@ fn report(context: &Context, path: &Path, bytes: u64, header: &v1::BackupHeader,
             let (path, cluster) = (path.display(), &header.cluster);
             let chain = saved.coverage.as_ref().map_or("not checked".to_owned(), coverage_text);
             format!(
-                "{path} holds cluster {cluster} up to revision {revision} ({bytes} bytes)\n\
-                 audit chain: {chain}"
+                "saved the coordinators' state of cluster {cluster}, up to revision {revision}, \
+                 to {path} ({bytes} bytes)\naudit log: {chain}"
             )
         },
     );
@@ -315,10 +320,10 @@ pub fn coverage_text(coverage: &Coverage) -> String {
     let Coverage { kept_from, last, missing } = coverage;
     let held = match missing.is_empty() {
         true => format!("records {kept_from} to {last}"),
-        false => format!("INCOMPLETE, up to record {last} without {}", named(missing)),
+        false => format!("INCOMPLETE, up to record {last} but missing {}", named(missing)),
     };
     match kept_from {
         ..=1 => held,
-        _ => format!("{held}; a retention has deleted the records before {kept_from}"),
+        _ => format!("{held}; the retention policy has deleted the records before {kept_from}"),
     }
 }

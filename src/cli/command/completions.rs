@@ -11,7 +11,7 @@ use crate::error::Outcome;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  regent completions bash > /etc/bash_completion.d/regent\n")]
 pub struct Args {
-    /// Which shell
+    /// The shell to generate the script for
     #[arg(value_enum)]
     pub shell: Shell,
 }

@@ -12,9 +12,9 @@ use crate::error::{CliError, Outcome};
 /// The verbs of `driver`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Test a driver against the contract, with three servers on this machine
+    /// Test a driver against the driver contract, with three local servers
     Check(CheckArgs),
-    /// Run the driver for Valkey and Redis on stdin and stdout. An agent starts it
+    /// Run the Valkey and Redis driver on stdin and stdout (started by an agent)
     Valkey,
 }
 
@@ -29,7 +29,7 @@ pub struct CheckArgs {
     /// The driver's settings, as a JSON object
     #[arg(long, value_name = "JSON", default_value = "{}", value_parser = parse_settings)]
     settings: Value,
-    /// The limit of each call, and of each wait for a server
+    /// Timeout for each driver call, and for each wait for a server
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = crate::duration::parse)]
     patience: Duration,
     /// The driver's program and its arguments
@@ -59,11 +59,11 @@ async fn check(context: &Context, args: CheckArgs) -> Outcome {
     };
     let outcome = tokio::select! {
         outcome = regent_driver::check::run(&options, &mut tell) => outcome,
-        () = stop.told() => return Err(CliError::refused("the check is interrupted")),
+        () = stop.told() => return Err(CliError::refused("the check was interrupted")),
     };
     match outcome {
         Ok(()) => {
-            let page = || format!("the driver passes all {} checks", passed.len());
+            let page = || format!("the driver passed all {} checks", passed.len());
             context.out.value(|| json!({ "passed": passed, "failed": null }), page);
             Ok(())
         }
@@ -75,7 +75,10 @@ async fn check(context: &Context, args: CheckArgs) -> Outcome {
             }
             Err(CliError::refused(format!("failed {}: {}", check.name, check.rule))
                 .because(why)
-                .hint("docs/drivers.md has the contract; -v shows the driver's stderr"))
+                .hint(
+                    "see docs/drivers.md for the driver contract; add -v to see the driver's \
+                     stderr",
+                ))
         }
         Err(error @ Failure::Setup(_)) => {
             Err(CliError::internal("cannot run the check").caused_by(error))

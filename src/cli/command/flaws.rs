@@ -18,15 +18,16 @@ pub(super) fn certain(text: String) -> Flaw {
 
 /// Only a shell expands `~`.
 fn tilde(key: &str, path: &Path) -> Option<Flaw> {
-    let why =
-        || format!("{key}: {} has a directory called ~; write the whole path", path.display());
+    let why = || {
+        format!("{key}: {} contains ~, which is not expanded; use an absolute path", path.display())
+    };
     path.iter().any(|part| part == "~").then(|| certain(why()))
 }
 
 fn directory(key: &str, path: &Path) -> Option<Flaw> {
     let file = path.ancestors().find(|it| it.is_file());
     tilde(key, path)
-        .or_else(|| Some(certain(format!("{key}: {} is no directory", file?.display()))))
+        .or_else(|| Some(certain(format!("{key}: {} is not a directory", file?.display()))))
 }
 
 /// Whether two listeners would need the same port.
@@ -41,8 +42,9 @@ fn clash(keys: &str, one: &str, other: &str) -> Option<Flaw> {
 pub(super) fn of_node(config: &NodeConfig, tls: &Tls) -> Vec<Flaw> {
     // Members' addresses are stored, and programs of earlier releases dial them.
     let urls = config.initial_members.iter().filter(|it| it.address.contains('/'));
-    let urls = urls
-        .map(|it| certain(format!("initial_members: {:?} is a URL; write host:port", it.address)));
+    let urls = urls.map(|it| {
+        certain(format!("initial_members: {:?} is a URL; use host:port instead", it.address))
+    });
     let members = config.initial_members.iter().map(|it| &it.locality);
     let known: Vec<_> = members.chain([&config.locality]).map(|it| it.region.as_str()).collect();
     // The file of a node that joins does not say where the other nodes are.
@@ -64,8 +66,9 @@ pub(super) fn of_node(config: &NodeConfig, tls: &Tls) -> Vec<Flaw> {
 fn unknown_region(preferred: &[String], known: &[&str]) -> Option<Flaw> {
     let unknown: Vec<_> = preferred.iter().filter(|it| !known.contains(&it.as_str())).collect();
     let text = format!(
-        "leader_regions: no node of initial_members is in region {:?}; check the name. \
-         If a node has joined there since, list a region of initial_members after it",
+        "leader_regions: no coordinator in initial_members is in region {:?}; check the \
+         spelling. If a coordinator was added in that region later, also list a region from \
+         initial_members after it",
         unknown.first()?
     );
     Some(Flaw { is_certain: unknown.len() == preferred.len(), text })
@@ -102,14 +105,14 @@ pub(super) fn refuse(context: &Context, file: &Path, flaws: Vec<Flaw>) -> Outcom
             false => context.out.note(&format!("warning: {}", flaw.text)),
         }
     }
-    let error = CliError::usage(format!("{} has to be corrected", file.display()));
+    let error = CliError::usage(format!("the configuration in {} has errors", file.display()));
     if causes.is_empty() { Ok(()) } else { Err(CliError { causes, ..error }) }
 }
 
 /// For a start.
 pub(super) fn warn(flaws: Vec<Flaw>) {
     for flaw in flaws {
-        tracing::warn!(problem = flaw.text, "the configuration has a fault; starting anyway");
+        tracing::warn!(problem = flaw.text, "the configuration has a problem; starting anyway");
     }
 }
 

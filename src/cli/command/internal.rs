@@ -13,9 +13,9 @@ use crate::reference;
 /// The hidden verbs.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Print the reference of the command line as Markdown
+    /// Print the command-line reference as Markdown
     CliDocs,
-    /// Write a manual page for each verb
+    /// Write a manual page for every command
     Man {
         /// An existing directory
         dir: PathBuf,
@@ -35,9 +35,9 @@ pub fn run(_context: &Context, verb: &Verb) -> Outcome {
     match verb {
         Verb::CliDocs => print!("{}", reference::markdown()),
         Verb::Man { dir } => clap_mangen::generate_to(preformatted(Cli::command()), dir)
-            .or_usage(|| format!("cannot write into {}", dir.display()))?,
+            .or_usage(|| format!("cannot write to {}", dir.display()))?,
         Verb::Install { dir, .. } => {
-            install(dir).or_usage(|| format!("cannot write into {}", dir.display()))?;
+            install(dir).or_usage(|| format!("cannot write to {}", dir.display()))?;
         }
     }
     Ok(())

@@ -24,51 +24,52 @@ const LEADER_PATIENCE: Duration = Duration::from_secs(2);
 /// The verbs.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Show all members
+    /// List the coordinators
     List,
-    /// Give out the id of a new node, which becomes a learner once it runs: it copies the state, but
-    /// does not vote
+    /// Assign an ID to a new coordinator, which joins as a non-voting learner
     #[command(after_help = "\
-Example: a fourth node
-  regent members add --address db4:7400 --http-address db4:7480 --zone d
+Example: add a fourth coordinator
+  regent members add --address db4:7400 --http-address db4:7401 --zone d
   regent pki issue node 57 --dir pki
   regent members make-voter 57
 
-The first line answers with the id, here 57. Issue a certificate for it, start the node with
-`join = true` and an empty data directory within half an hour, and let it vote once it has caught up.
-A node whose disk was lost or went back in time comes back under a new id: remove the old one, add
-the new one.
+The first command prints the new ID, here 57. Issue a certificate for that ID. Within half an hour,
+start the coordinator with `join = true` and an empty data directory. Make it a voter once it has
+caught up. A coordinator whose disk was lost or reverted to an older state needs a new ID: remove
+the old one, and add a new one.
 ")]
     Add(Add),
-    /// Let a learner vote, after it has caught up
+    /// Make a learner a voting coordinator, after it has caught up
     #[command(name = "make-voter", alias = "promote")]
     Promote {
-        /// Its id, as `members list` shows it
+        /// ID of the coordinator, as shown by `members list`
         node: u64,
-        /// Remove this voter in the same change, so that `coordinators_survive` holds throughout
+        /// Remove this voter in the same change, so that `coordinators_survive` is never violated
         #[arg(long, value_name = "NODE", default_value_t = 0, hide_default_value = true)]
         replaces: u64,
     },
-    /// Remove a member; refused when what is left could not elect a leader
+    /// Remove a coordinator, unless the rest could not elect a leader
     Remove {
-        /// Its id
+        /// ID of the coordinator
         node: u64,
     },
-    /// Hand the leadership of Raft to another voter; beside primaries it may move on after 30 s
+    /// Make another coordinator the Raft leader. Regent may move the leadership closer to the
+    /// primaries again after 30 s
     TransferLeader {
-        /// To which node; default: the most caught-up other voter
+        /// ID of the new leader [default: the most up-to-date other voter]
         #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "NODE")]
         to: u64,
     },
-    /// Change the timing of all nodes, from which the smallest ttl follows
+    /// Change the coordinators' timing profile, which determines the minimum TTL
     #[command(after_help = "\
 Examples:
   regent members set-timing --profile wan
   regent members set-timing --config node.toml
 
-To a slower profile: change the timing first, then restart the nodes one by one with that profile.
-Refused while a session or a declared service has a ttl that is too short for it. To a faster one: the
-other way round. A node whose profile is slower than the timing of its cluster stops.
+To move to a slower profile, run this command first, then restart the coordinators one at a time
+with that profile. The command is refused while a session or a service has a TTL that is too short
+for the profile. To move to a faster profile, restart the coordinators first. The order matters,
+because a coordinator stops if its profile is slower than the cluster's timing.
 ")]
     SetTiming(SetTiming),
 }
@@ -77,10 +78,10 @@ other way round. A node whose profile is slower than the timing of its cluster s
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = false)]
 pub struct SetTiming {
-    /// The timing of this profile
+    /// Use the timing of this profile
     #[arg(long, value_enum)]
     pub profile: Option<Profile>,
-    /// The timing that this node's configuration asks for; for profile `custom`
+    /// Use the timing from this coordinator configuration file, for the profile `custom`
     #[arg(long, value_name = "NODE.TOML")]
     pub config: Option<PathBuf>,
 }
@@ -88,11 +89,11 @@ pub struct SetTiming {
 /// A profile with a name of its own.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 pub enum Profile {
-    /// Zones of one region
+    /// Coordinators in the zones of one region
     Lan,
-    /// One building
+    /// Coordinators in one building
     Fast,
-    /// Regions
+    /// Coordinators in different regions
     Wan,
 }
 
@@ -113,22 +114,22 @@ impl SetTiming {
 /// Options of `members add`.
 #[derive(Debug, clap::Args)]
 pub struct Add {
-    /// host:port of its gRPC port
+    /// gRPC address of the new coordinator
     #[arg(long, value_name = "HOST:PORT")]
     pub address: String,
-    /// host:port of its HTTP port (metrics, health)
+    /// HTTP address of the new coordinator, for metrics and health checks
     #[arg(long, value_name = "HOST:PORT", default_value = "", hide_default_value = true)]
     pub http_address: String,
-    /// Region it is in
+    /// Region of the new coordinator
     #[arg(long, default_value = "", hide_default_value = true)]
     pub region: String,
-    /// Zone it is in
+    /// Zone of the new coordinator
     #[arg(long, default_value = "", hide_default_value = true)]
     pub zone: String,
-    /// Host it is on
+    /// Host of the new coordinator
     #[arg(long, default_value = "", hide_default_value = true)]
     pub host: String,
-    /// A name for operators
+    /// Descriptive name, shown by `members list`
     #[arg(long, default_value = "", hide_default_value = true)]
     pub label: String,
 }
@@ -143,19 +144,21 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
             if replaces > 0 {
                 crate::level::needs_level(&cluster, "--replaces", REGIONS_LEVEL).await?;
             }
-            let what = format!("make node {node} a voter");
+            let what = format!("make coordinator {node} a voter");
             let request = v1::PromoteMemberRequest { node, replaces };
             let answer = cluster.call_once(&what, method::PROMOTE_MEMBER, &request).await?;
             let value = || json!({ "node": node, "stamp": json::stamp(&answer.stamp) });
-            context.out.value(value, || format!("node {node} votes now"));
+            context.out.value(value, || format!("coordinator {node} is now a voter"));
             Ok(())
         }
         Verb::Remove { node } => {
-            let what = format!("remove node {node}");
+            let what = format!("remove coordinator {node}");
             let request = v1::RemoveMemberRequest { node };
             let answer = cluster.call_once(&what, method::REMOVE_MEMBER, &request).await?;
             let value = || json!({ "node": node, "stamp": json::stamp(&answer.stamp) });
-            context.out.value(value, || format!("node {node} is no member any more; stop it"));
+            context.out.value(value, || {
+                format!("coordinator {node} was removed from the cluster; stop its process")
+            });
             Ok(())
         }
         Verb::TransferLeader { to } => {
@@ -165,7 +168,7 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
                 .await?;
             let leader = answer.leader;
             let value = || json!({ "leader": leader, "stamp": json::stamp(&answer.stamp) });
-            context.out.value(value, || format!("node {leader} leads now"));
+            context.out.value(value, || format!("coordinator {leader} is now the leader"));
             Ok(())
         }
         Verb::SetTiming(to) => set_timing(context, &cluster, to.timing()?).await,
@@ -173,8 +176,9 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
 }
 
 async fn list(context: &Context, cluster: &Cluster) -> Outcome {
-    let mut answer =
-        cluster.call("list the members", method::LIST_MEMBERS, &v1::ListMembersRequest {}).await?;
+    let mut answer = cluster
+        .call("list the coordinators", method::LIST_MEMBERS, &v1::ListMembersRequest {})
+        .await?;
     if let Some(better) = from_the_leader(cluster, &answer).await {
         answer = better;
     }
@@ -188,7 +192,7 @@ async fn list(context: &Context, cluster: &Cluster) -> Outcome {
         },
         || {
             let mut table =
-                Table::new(["node", "role", "behind", "address", "http", "where", "label"])
+                Table::new(["id", "role", "behind", "address", "http", "location", "label"])
                     .fitted();
             for member in members {
                 let role = match (member.leader, member.voter) {
@@ -234,7 +238,9 @@ async fn set_timing(context: &Context, cluster: &Cluster, timing: Timing) -> Out
     let answer = cluster.call("change the timing", method::SET_TIMING, &request).await?;
     let least = answer.least_ttl_ms;
     let value = || json!({ "least_ttl_ms": least, "stamp": json::stamp(&answer.stamp) });
-    context.out.value(value, || format!("the smallest ttl is {} now", duration::human(least)));
+    context.out.value(value, || {
+        format!("the timing was changed; the minimum TTL is now {}", duration::human(least))
+    });
     Ok(())
 }
 
@@ -246,16 +252,16 @@ async fn add(context: &Context, cluster: &Cluster, add: Add) -> Outcome {
         locality: Some(v1::Locality { region: add.region, zone: add.zone, host: add.host }),
         label: add.label,
     };
-    let what = format!("add the node at {}", add.address);
+    let what = format!("add the coordinator at {}", add.address);
     let answer = cluster.call(&what, method::ADD_MEMBER, &request).await?;
     let node = answer.node;
     context.out.value(
         || json!({ "node": node, "stamp": json::stamp(&answer.stamp) }),
         || {
             format!(
-                "node {node} is the id of the node at {}\nissue a certificate for it and start it with \
-                 `join = true`; it is a learner then\nonce it has caught up (`regent members list`): \
-                 regent members make-voter {node}",
+                "coordinator {node} is registered at {}\nissue a certificate for it, and start \
+                 it with `join = true`; it joins as a non-voting learner\nonce it has caught up \
+                 (see `regent members list`), run: regent members make-voter {node}",
                 add.address
             )
         },

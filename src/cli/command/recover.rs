@@ -19,31 +19,32 @@ use crate::render::table::Table;
 #[command(after_help = "\
 Examples:
   regent recover-quorum --config node.toml
-  regent recover-quorum --config node.toml --reason nodes-2-and-3-burnt --yes
+  regent recover-quorum --config node.toml --reason 'two hosts destroyed' --yes
 
-For the loss of a majority only: a cluster that still has one heals by itself. Run it on the
-survivor that holds most (compare the dry runs), with its node stopped. What only the lost nodes
-held is lost. It is refused while an old voter answers; one that answers and really is not to be
-counted must be named. Elections are granted again once every lease of before has run out.
+Use this command only if a majority of the coordinators is permanently lost. A cluster that still
+has a majority recovers automatically. Stop the surviving coordinators, and run the command on the
+one with the highest revision (compare their dry runs). Changes that only the lost coordinators had
+are lost. The command is refused while another former voter responds, unless you list that voter in
+--although-reachable. No new lease is granted until all earlier leases have expired.
 ")]
 pub struct Args {
-    /// Configuration of the survivor; it must be stopped
+    /// Configuration file of the surviving coordinator, which must be stopped
     #[arg(long, value_name = "NODE.TOML")]
     pub config: PathBuf,
-    /// Old voters that may still answer, each named by its id
+    /// IDs of former voters to drop even though they may still respond
     #[arg(long, value_delimiter = ',', value_name = "NODE")]
     pub although_reachable: Vec<u64>,
-    /// Highest incarnation counter heard of anywhere
+    /// Highest cluster generation (the first number of an epoch) seen anywhere
     #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "N")]
     pub above_incarnation: u64,
-    /// Make the first grants only after leases of this ttl have run out [default: the longest ttl
-    /// known, 15s at least]
+    /// Grant no new lease until earlier leases with this TTL have expired [default: the longest
+    /// known TTL, at least 15s]
     #[arg(long, value_parser = duration::parse, value_name = "DURATION")]
     pub hold_grants: Option<Duration>,
-    /// Reason, for the audit chain
+    /// Reason to record in the audit log
     #[arg(long, default_value = "the majority was lost")]
     pub reason: String,
-    /// Do it
+    /// Run the recovery; without this flag, the command is a dry run
     #[arg(long)]
     pub yes: bool,
 }
@@ -74,17 +75,18 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
 }
 
 fn from_recover(error: RecoverError) -> CliError {
-    let what = "cannot recover";
+    let what = "cannot recover the coordinators' quorum";
     let base = match &error {
         RecoverError::Config(_) => CliError::usage(what),
-        RecoverError::Reachable(_) => CliError::refused(what)
-            .hint("stop those nodes; or, if you know better, name them: --although-reachable"),
+        RecoverError::Reachable(_) => CliError::refused(what).hint(
+            "stop those coordinators or, if you are sure that they must be dropped anyway, \
+                 list them in --although-reachable",
+        ),
         RecoverError::Nothing(_) | RecoverError::NotVoter(_) | RecoverError::Interrupted { .. } => {
             CliError::refused(what)
         }
-        RecoverError::Identity(_) => {
-            CliError::refused(what).hint("stop the node first: its data directory must be free")
-        }
+        RecoverError::Identity(_) => CliError::refused(what)
+            .hint("stop this coordinator first, because its data directory must not be in use"),
         RecoverError::Log(_) | RecoverError::Move { .. } => CliError::internal(what),
     };
     base.caused_by(error)
@@ -120,33 +122,35 @@ fn as_text(report: &RecoverReport) -> String {
         .dropped
         .iter()
         .map(|(node, address, voter)| {
-            format!("node {node} at {address}{}", if *voter { "" } else { " (learner)" })
+            format!("coordinator {node} at {address}{}", if *voter { "" } else { " (learner)" })
         })
         .collect();
     let reachable: Vec<String> = report.reachable.iter().map(ToString::to_string).collect();
-    table.pair("survivor", format!("node {}", report.node));
+    table.pair("survivor", format!("coordinator {}", report.node));
     table.pair("keeps", format!("everything up to revision {}", report.last));
     if let Some(why) = &report.quarantined {
-        table.pair("was in quarantine", why);
+        table.pair("was quarantined", why);
     }
-    table.pair("known committed", format!("up to revision {}", report.committed));
-    table.pair("drops", dropped.join(", "));
-    table.pair("still answer", reachable.join(", "));
-    table.pair("incarnation", format!("{} becomes {}", report.from, report.to));
-    table.pair("sessions void", report.sessions);
-    table.pair("longest ttl among them", format!("{} ms", report.longest_ttl_ms));
-    table.pair("ttl waited out", duration::human(report.grants_held_ms));
+    table.pair("known to be committed", format!("up to revision {}", report.committed));
+    table.pair("removes", dropped.join(", "));
+    table.pair("still reachable", reachable.join(", "));
+    table.pair("cluster generation", format!("{} becomes {}", report.from, report.to));
+    table.pair("sessions invalidated", report.sessions);
+    table.pair("longest session TTL", format!("{} ms", report.longest_ttl_ms));
+    table.pair("new leases wait for TTL", duration::human(report.grants_held_ms));
     if report.grants_held_ms < report.owed_ms {
-        let risk = "holders of before may still believe in their leases when new ones are granted";
+        let risk = "the wait is too short: old lease holders may still be active when new leases \
+             are granted";
         table.pair("warning", risk);
     }
-    table.pair("services to adopt", report.services.join(", "));
+    table.pair("services awaiting agents", report.services.join(", "));
     let end = match report.written {
         true => format!(
-            "recovered; the old log is in {}\nstart the node, then add others: regent members add",
+            "recovered; the old Raft log is saved in {}\nstart this coordinator, then add the \
+             others with: regent members add",
             report.kept_in.display()
         ),
-        false => "nothing was written; add --yes to do it".to_owned(),
+        false => "nothing was written; add --yes to recover".to_owned(),
     };
     format!("{table}\n{end}")
 }

@@ -26,39 +26,42 @@ Examples:
   regent restore-state --config node.toml --from regent.backup
   regent restore-state --config node.toml --from regent.backup --yes
 
-Without --yes it checks the backup and its audit chain, and says what would happen. With --yes it
-writes the data directory of the node; start the node then, and add others with `regent members add`.
+Without --yes, the command verifies the backup and its audit log, and shows what would happen. With
+--yes, it writes the coordinator's data directory. Then start that coordinator, and add the others
+with `regent members add`.
 
-A restore begins a new incarnation: every session, lease and watch of before is void, and every
-epoch granted from then on is higher than any before. The first ones are granted once every lease
-of before has run out: say with --hold-grants how long those are, if clients of today use longer
-ones than the backup knows. If anything may have seen a later life of
-this cluster than the backup knows, give its incarnation with --above-incarnation.
+A restore starts a new generation of the cluster: all earlier sessions, leases and watches become
+invalid, and every new epoch is higher than any earlier one. The cluster grants no new lease until
+all earlier leases have expired. If clients now use a longer TTL than any in the backup, specify it
+with --hold-grants. If the cluster may have been restored or recovered since the backup was taken,
+specify the highest generation that it reached with --above-incarnation.
 ")]
 pub struct Args {
-    /// Configuration of the node that begins the new cluster; its data directory must be empty
+    /// Configuration file of the first coordinator of the new cluster. Its data directory must be
+    /// empty
     #[arg(long, value_name = "NODE.TOML")]
     pub config: PathBuf,
-    /// The backup
+    /// Backup file written by `regent backup-state`
     #[arg(long, value_name = "FILE")]
     pub from: PathBuf,
-    /// File with the secret key of age, for an encrypted backup
+    /// File with the age secret key, for an encrypted backup
     #[arg(long, value_name = "FILE")]
     pub identity: Option<PathBuf>,
-    /// Highest incarnation counter heard of anywhere since the backup
+    /// Highest cluster generation (the first number of an epoch) seen anywhere since the backup
     #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "N")]
     pub above_incarnation: u64,
-    /// Make the first grants only after leases of this ttl have run out [default: the longest ttl
-    /// known, 15s at least]
+    /// Grant no new lease until earlier leases with this TTL have expired [default: the longest
+    /// known TTL, at least 15s]
     #[arg(long, value_parser = duration::parse, value_name = "DURATION")]
     pub hold_grants: Option<Duration>,
-    /// Reason, for the audit chain
+    /// Reason to record in the audit log
     #[arg(long, default_value = "restored from a backup")]
     pub reason: String,
-    /// Leave out the audit records before the newest 10,000, such as when they are damaged
+    /// Restore only the state and the newest 10,000 audit records, for example if older records are
+    /// damaged
     #[arg(long)]
     pub state_only: bool,
-    /// Write it
+    /// Write the data directory; without this flag, the command is a dry run
     #[arg(long)]
     pub yes: bool,
 }
@@ -97,8 +100,8 @@ pub fn checked(hold: Duration) -> Outcome<Duration> {
     if hold <= Duration::from_millis(MAX_TTL_MS) {
         return Ok(hold);
     }
-    Err(CliError::usage("cannot hold grants back for so long")
-        .because("it is longer than a day, and so than any lease"))
+    Err(CliError::usage("--hold-grants is too long")
+        .because("the maximum is one day, because no lease lasts longer"))
 }
 
 /// Reads a node's configuration for a verb that works on its data directory.
@@ -124,23 +127,22 @@ pub fn local_user() -> Principal {
 }
 
 fn from_restore(error: RestoreError) -> CliError {
-    let what = "cannot restore";
+    let what = "cannot restore the coordinators' state";
     let base = match &error {
         RestoreError::Read { .. } | RestoreError::Damaged { .. } => CliError::usage(what)
-            .hint("`regent backup-state` makes backups; one that is damaged is of no use"),
+            .hint("specify a readable, undamaged file that was written by `regent backup-state`"),
         RestoreError::DamagedChain { .. } => CliError::usage(what).hint(
             "use another backup, or add --state-only: the state and its newest audit records are \
              intact",
         ),
-        RestoreError::History(_) => CliError::internal(what).hint(
-            "check the disk's free space, or leave the older audit records out: --state-only",
-        ),
+        RestoreError::History(_) => CliError::internal(what)
+            .hint("check the free disk space, or add --state-only to skip the older audit records"),
         RestoreError::OtherCluster { .. } | RestoreError::UsedId { .. } => CliError::refused(what),
         RestoreError::NotEmpty(_) => {
             CliError::refused(what).hint("move the old data directory away; do not delete it yet")
         }
         RestoreError::Identity(_) | RestoreError::Write(_) => CliError::internal(what)
-            .hint("remove the data directory that was begun, then try again"),
+            .hint("remove the partly written data directory, then try again"),
     };
     base.caused_by(error)
 }
@@ -166,21 +168,22 @@ fn as_text(report: &RestoreReport) -> String {
     let mut table = Table::pairs();
     table.pair("cluster", &report.cluster);
     table.pair("up to revision", report.revision);
-    table.pair("incarnation", format!("{} becomes {}", report.from, report.to));
-    table.pair("first node", report.node);
-    table.pair("sessions void", report.sessions);
-    table.pair("longest ttl among them", format!("{} ms", report.longest_ttl_ms));
-    table.pair("ttl waited out", duration::human(report.grants_held_ms));
+    table.pair("cluster generation", format!("{} becomes {}", report.from, report.to));
+    table.pair("first coordinator", report.node);
+    table.pair("sessions invalidated", report.sessions);
+    table.pair("longest session TTL", format!("{} ms", report.longest_ttl_ms));
+    table.pair("new leases wait for TTL", duration::human(report.grants_held_ms));
     if report.grants_held_ms < report.owed_ms {
-        let risk = "holders of before may still believe in their leases when new ones are granted";
+        let risk = "the wait is too short: old lease holders may still be active when new leases \
+             are granted";
         table.pair("warning", risk);
     }
-    table.pair("leaders void", report.held_elections);
-    table.pair("services to adopt", report.services.join(", "));
-    table.pair("audit chain", coverage_text(&report.audit));
+    table.pair("election leaders revoked", report.held_elections);
+    table.pair("services awaiting agents", report.services.join(", "));
+    table.pair("audit log", coverage_text(&report.audit));
     let end = match report.written {
-        true => "restored; start the node: regent server --config ...",
-        false => "nothing was written; add --yes to do it",
+        true => "restored; start the coordinator with: regent server --config ...",
+        false => "nothing was written; add --yes to restore",
     };
     format!("{table}\n{end}")
 }

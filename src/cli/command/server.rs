@@ -24,7 +24,7 @@ A small configuration:
   data_dir = \"/var/lib/regent\"
   [listen]
   grpc = \"10.0.0.1:7400\"
-  http = \"10.0.0.1:7480\"
+  http = \"10.0.0.1:7401\"
   [tls]
   cert = \"/etc/regent/node-1.crt\"
   key = \"/etc/regent/node-1.key\"
@@ -33,28 +33,28 @@ A small configuration:
   [[initial_members]]
   id = 1
   address = \"10.0.0.1:7400\"
-  # ... and the others, the same list on each node
+  # ... and the other coordinators; use the same list on all of them
 
-SIGTERM hands the leadership over, finishes what is under way, and stops the node.
-A second one stops it at once.
+On SIGTERM, the coordinator hands over the leadership, finishes the work in progress, and exits.
+A second SIGTERM stops it immediately.
 ")]
 pub struct Args {
-    /// Configuration of the node
+    /// The coordinator's configuration file
     #[arg(long, value_name = "NODE.TOML")]
     pub config: PathBuf,
-    /// Check configuration and certificates; start nothing
+    /// Check the configuration and certificates, then exit without starting anything
     #[arg(long)]
     pub check: bool,
-    /// Listen here for gRPC, instead of what the file says
+    /// Address to listen on for gRPC; overrides the configuration file
     #[arg(long, value_name = "IP:PORT")]
     pub listen_grpc: Option<String>,
-    /// Listen here for metrics and health, instead of what the file says
+    /// Address to listen on for metrics and health checks; overrides the configuration file
     #[arg(long, value_name = "IP:PORT")]
     pub listen_http: Option<String>,
-    /// Keep the data here, instead of where the file says
+    /// Data directory; overrides the configuration file
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// What is logged: info, debug, or a filter like info,regent_raft=debug
+    /// Log level (info, debug), or a filter such as info,regent_raft=debug
     #[arg(long, value_name = "FILTER")]
     pub log: Option<String>,
 }
@@ -124,27 +124,37 @@ fn logging(args: &Args, config: &NodeConfig, verbose: u8) -> TelemetryConfig {
 fn check(context: &Context, args: &Args, config: &NodeConfig) -> Outcome {
     let tls = load_tls(config).map_err(|error| match error {
         RunError::WrongCertificate { found, node, .. } => {
-            CliError::usage("the certificate is not this node's")
-                .because(format!("it is of {found}, but the node is node/{node}"))
-                .hint(format!("issue one: `regent pki issue node {node}`"))
+            CliError::usage("the certificate does not belong to this coordinator")
+                .because(format!("it was issued for {found}, but this coordinator is node/{node}"))
+                .hint(format!("issue the right certificate with `regent pki issue node {node}`"))
         }
-        error => CliError::usage("cannot use the node's certificates").caused_by(error),
+        error => CliError::usage("cannot use the coordinator's certificates").caused_by(error),
     })?;
     super::flaws::refuse(context, &args.config, super::flaws::of_node(config, &tls))?;
     let file = args.config.display();
     context.out.value(
         || json!({ "config": args.config, "ok": true, "node": config.node_id.0 }),
-        || format!("{file} is good: node {} of cluster {:?}", config.node_id, config.cluster),
+        || {
+            format!(
+                "{file} is valid: coordinator {} of cluster {:?}",
+                config.node_id, config.cluster
+            )
+        },
     );
     Ok(())
 }
 
 fn from_run(error: RunError) -> CliError {
-    let what = "the node cannot run";
+    let what = "the coordinator cannot run";
     let hint = match &error {
-        RunError::Listen { .. } => "see which program has the port, or give another one",
-        RunError::Fatal(_) => "the log says what came before; `regent status` shows the others",
-        _ => "`regent server --config FILE --check` checks without starting",
+        RunError::Listen { .. } => {
+            "check whether another program is using the port, or configure a different address"
+        }
+        RunError::Fatal(_) => {
+            "see this coordinator's log for the cause; `regent status` shows the other \
+             coordinators"
+        }
+        _ => "check the configuration with `regent server --config FILE --check`",
     };
     let base = match &error {
         RunError::Config(_) | RunError::Tls(_) | RunError::WrongCertificate { .. } => {

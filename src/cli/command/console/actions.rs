@@ -96,16 +96,19 @@ pub async fn switchover(nodes: &Nodes, Order { plan, reason }: Order) -> Outcome
         foresee(&cluster, Wish { service: plan.service.clone(), to: plan.to.clone() }).await?;
     if now != plan {
         return Err(CliError::refused(
-            "the plan has changed since its preview, so no switchover has begun",
+            "the switchover was not started, because the plan has changed since the preview",
         )
         .because(now.missed)
-        .hint("preview it again"));
+        .hint("preview the switchover again"));
     }
     if !plan.missed.is_empty() {
-        return Err(CliError::refused("the switchover would miss its goal").because(plan.missed));
+        return Err(CliError::refused(
+            "the switchover was not started, because it would not have the requested result",
+        )
+        .because(plan.missed));
     }
     let request = v1::SwitchoverRequest { request: cluster.request(), ..plan.request(&reason) };
-    let answer = cluster.call("begin the switchover", method::SWITCHOVER, &request);
+    let answer = cluster.call("start the switchover", method::SWITCHOVER, &request);
     Ok(json!({ "operation": answer.await?.operation }))
 }
 
@@ -122,6 +125,6 @@ pub async fn answer(
         unproven_fence: say == Say::ApproveUnproven,
         reason,
     };
-    let answer = cluster.call("answer the request", method::ANSWER_APPROVAL, &request);
+    let answer = cluster.call("answer the approval request", method::ANSWER_APPROVAL, &request);
     Ok(json!({ "approval": answer.await?.approval.as_ref().map(question::as_json) }))
 }

@@ -112,10 +112,11 @@ impl Console {
             "recoveries" => Ok(screens::recoveries(&self.recovery().await?, page)),
             "operations" => Ok(screens::history(&self.operations().await?, page)),
             "approvals" => self.fleet().await?.requests(page),
-            "audit" if !self.may(Verb::AuditRead) => {
-                Err(CliError::refused(format!("{} may not read the audit chain", self.identity))
-                    .hint("start the console with the certificate of an auditor or an admin"))
-            }
+            "audit" if !self.may(Verb::AuditRead) => Err(CliError::refused(format!(
+                "{} is not allowed to read the audit log",
+                self.identity
+            ))
+            .hint("start the console with the certificate of an auditor or an admin")),
             _ => self.shared(name, &subject.service, subject.id).await,
         }
     }

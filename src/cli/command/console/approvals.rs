@@ -35,7 +35,7 @@ pub struct Offer {
 /// The open requests, and the granted ones whose approvers can still waive a missing proof.
 pub async fn waiting(cluster: &Cluster, service: &str) -> Outcome<Vec<v1::Operation>> {
     let request = v1::ListApprovalsRequest { service: service.to_owned(), ..Default::default() };
-    let open = cluster.call("list the approvals", method::LIST_APPROVALS, &request);
+    let open = cluster.call("list the approval requests", method::LIST_APPROVALS, &request);
     let mut rows = open.await?.operations;
     for row in screens::operations(cluster, service, true).await? {
         let Some(asked) = row.approval.as_ref().filter(|it| !it.without_out && !is_plain(it))
@@ -70,8 +70,8 @@ pub async fn request(source: Source, service: &str, id: u64) -> Outcome<Value> {
     let rows = waiting(cluster, service).await?;
     let found =
         rows.iter().find_map(|row| Some((row, row.approval.as_ref().filter(|it| it.id == id)?)));
-    let (row, asked) =
-        found.ok_or_else(|| CliError::refused(format!("request {id} is no longer open")))?;
+    let (row, asked) = found
+        .ok_or_else(|| CliError::refused(format!("approval request {id} is no longer open")))?;
     let (mut seen, mut notes) = (v1::ExplainResponse::default(), Vec::new());
     if role::is_role_change(row) {
         seen = explanation::ask(cluster, service).await?;
@@ -84,7 +84,7 @@ pub async fn request(source: Source, service: &str, id: u64) -> Outcome<Value> {
     let terms = asked.terms.clone().unwrap_or_default();
     let unanswered = match question::plain_answers(asked) {
         _ if asked.answer.is_some() => {
-            "The request is granted. Regent waits for the missing proof.".to_owned()
+            "The request is approved. Regent is still waiting for the missing proof.".to_owned()
         }
         Some([.., none]) => format!("Without an answer, {none}."),
         None if terms.goes_on_alone => {
@@ -126,7 +126,8 @@ fn protection(seen: &v1::ExplainResponse, old: &str, new: &str) -> Option<String
         |it: &Instance| format!("{} ({})", it.name, it.locality.clone().unwrap_or_default().region);
     Some(match Vec::from_iter(all.iter().filter(is_left).map(place)).join(", ") {
         none if none.is_empty() => format!(
-            "None: {new} would have no standby. Its commits wait for one, or are unprotected."
+            "None: {new} would have no standby, so its commits would either wait for one or not \
+             be replicated."
         ),
         standbys => format!("{new} would have these standbys: {standbys}"),
     })
@@ -140,30 +141,30 @@ pub fn offers(row: &v1::Operation, asked: &v1::Approval, expects_proof: bool) ->
     if let Some([yes, no, _]) = question::plain_answers(asked) {
         let risk = match asked.loss.and_then(|loss| loss.ms) {
             Some(0) => "Clients connect to another instance. No acknowledged commit is lost.",
-            _ => "It may lose as much as loss_bound allows.",
+            _ => "The failover may lose commits, up to the limit set by loss_bound.",
         };
         return vec![
             offer(Say::Approve, &sentence(yes), risk),
-            offer(Say::Deny, &sentence(no), "A longer outage."),
+            offer(Say::Deny, &sentence(no), "The outage lasts longer."),
         ];
     }
     let [yes, yes_risk, no, no_risk] = match () {
         () if row.kind() == OperationKind::Policy => [
             "An operator may apply this change.",
-            "The change weakens or alters a setting that approvers guard.",
+            "The change weakens or alters a setting that is protected by approvals.",
             "The declaration stays as it is.",
             "The change needs a new request.",
         ],
         () if row.kind() == OperationKind::SourceTakeover => [
-            "A takeover may promote a copy.",
-            "If a server of the source takes writes again, there are two primaries.",
-            "The service goes on following.",
+            "A takeover may promote one of this service's standbys.",
+            "If a source server accepts writes again, there will be two primaries.",
+            "The service keeps replicating from the source.",
             "A takeover needs a new request.",
         ],
         () if !promotes(row) => [
             "The operation continues.",
-            "It replaces or removes data of the service.",
-            "Regent aborts the operation, and the data stays.",
+            "The operation replaces or removes data of the service.",
+            "Regent aborts the operation, and the data is unchanged.",
             "A new attempt starts from the beginning.",
         ],
         () => return promotions(row, asked, expects_proof),
@@ -179,19 +180,21 @@ fn promotions(row: &v1::Operation, asked: &v1::Approval, expects_proof: bool) ->
     let loss = format!("Commits that {new} has not received are lost.");
     let (is_open, mut all) = (asked.answer.is_none(), Vec::new());
     if is_open && expects_proof && !asked.without_out {
-        let effect = format!("{new} takes over after proof that {old} has stopped.");
+        let effect = format!("{new} is promoted once Regent has proof that {old} has stopped.");
         all.push(offer(Say::Approve, &effect, &loss));
     }
     all.push(Offer {
         say: if asked.without_out { Say::Approve } else { Say::ApproveUnproven },
-        effect: format!("{new} takes over without proof that {old} has stopped."),
-        risk: format!("{loss} If {old} still runs, both take writes: split brain."),
+        effect: format!("{new} is promoted without proof that {old} has stopped."),
+        risk: format!("{loss} If {old} is still running, both accept writes: split brain."),
         pledge: Some(format!("I have made sure that {old} is off")),
     });
     if is_open {
-        let effect =
-            format!("Regent waits for {old} or the missing proofs, and discards no commit.");
-        all.push(offer(Say::Deny, &effect, "A longer outage."));
+        let effect = format!(
+            "Regent waits for {old} to return or for the missing proof, and discards no \
+                 commits."
+        );
+        all.push(offer(Say::Deny, &effect, "The outage lasts longer."));
     }
     all
 }

@@ -45,7 +45,7 @@ pub struct PublicUrl {
 
 impl PublicUrl {
     pub fn parse(text: &str) -> Result<Self, &'static str> {
-        let shape = "write a URL such as https://ops.example.org/regent";
+        let shape = "use a URL such as https://ops.example.org/regent";
         let uri: Uri = text.parse().map_err(|_| shape)?;
         let (scheme, usual) = match uri.scheme_str() {
             Some("https") => ("https", 443),
@@ -79,8 +79,11 @@ pub fn token(file: Option<&Path>) -> Outcome<String> {
     let token = std::fs::read_to_string(file).or_usage(what)?.trim().to_owned();
     if token.len() < MIN_TOKEN_CHARS || !is_plain(&token, "-_") {
         return Err(CliError::usage(what())
-            .because(format!("it needs at least {MIN_TOKEN_CHARS} letters, digits, - or _"))
-            .hint("make one with `openssl rand -hex 20`"));
+            .because(format!(
+                "the token needs at least {MIN_TOKEN_CHARS} characters, and only letters, \
+                 digits, - and _ are allowed"
+            ))
+            .hint("generate a token with `openssl rand -hex 20`"));
     }
     Ok(token)
 }
@@ -129,7 +132,7 @@ impl Guard {
                 || public.is_some_and(|it| it.origin == origin)
         };
         if !header("origin").map_or(only_reads, is_own) {
-            return Some((StatusCode::FORBIDDEN, "the request comes from another origin"));
+            return Some((StatusCode::FORBIDDEN, "cross-origin requests are not allowed"));
         }
         let is_file = |path: &str| path.is_empty() || assets::has(path);
         if only_reads && (is_file(path) || path.strip_prefix(self.prefix()).is_some_and(is_file)) {

@@ -40,16 +40,19 @@ Examples:
   regent console
   regent console --port 7480 --public-url https://ops.example.org/regent --token-file token
 
-It listens on 127.0.0.1 until Ctrl-C. Whoever has the printed link acts with your certificate.
+The console listens on 127.0.0.1 until you press Ctrl-C. Keep the printed link secret, because
+anyone who has it can act with the permissions of your certificate.
 ")]
 pub struct Args {
-    /// Port on 127.0.0.1; default: a free one
+    /// Port to listen on at 127.0.0.1 [default: any free port]
     #[arg(long)]
     pub port: Option<u16>,
-    /// Serve a team read-only, behind your proxy at this URL. It needs an observer's certificate
+    /// Serve a read-only console for a team, behind your reverse proxy at this URL. Requires a
+    /// certificate with the observer role
     #[arg(long, value_name = "URL", value_parser = PublicUrl::parse, requires = "port")]
     public_url: Option<PublicUrl>,
-    /// Read the token from this file, so that links outlive a restart; default: a random token
+    /// Read the access token from this file, so that links stay valid after a restart [default: a
+    /// random token]
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
 }
@@ -91,7 +94,11 @@ async fn serve(
     let url = format!("{base}/#token={token}");
     context.out.value(
         || json!({ "url": url, "address": address, "identity": identity.to_string() }),
-        || format!("The console runs as {identity} until Ctrl-C. Open:\n\n  {url}"),
+        || {
+            format!(
+                "The console is running as {identity}. Press Ctrl-C to stop it. Open:\n\n  {url}"
+            )
+        },
     );
     let router = api::router(api::Console::new(nodes, identity, lab.map(Arc::new)));
     let served = axum::serve(listener, guard.around(router)).await;
@@ -106,13 +113,14 @@ fn identity(settings: Settings) -> Outcome<Principal> {
 
 fn may_serve(identity: &Principal, is_shared: bool) -> Outcome {
     let why = if is_shared && identity.role != Role::Observer {
-        "--public-url needs an observer's certificate, because each viewer gets its rights"
+        "--public-url requires a certificate with the observer role, because every viewer gets \
+         the certificate's permissions"
     } else if !allows(identity.role, Verb::OperationsRead) {
-        "this role may not read the health of services"
+        "this certificate's role is not allowed to read the health of services"
     } else {
         return Ok(());
     };
     Err(CliError::usage(format!("cannot serve the console as {identity}"))
         .because(why)
-        .hint("issue a certificate for it: `regent pki issue observer console --dir PKI`"))
+        .hint("issue an observer certificate with `regent pki issue observer console --dir PKI`"))
 }

@@ -91,7 +91,7 @@ impl Nodes {
                 Ok(Ok(it)) => {
                     Ok(v1::StatusResponse { restorable: Default::default(), ..it.into_inner() })
                 }
-                Ok(Err(status)) => Err(from_status("ask for the status", address, &status)),
+                Ok(Err(status)) => Err(from_status("get the status", address, &status)),
                 Err(_) => Err(silent(address)),
             };
             self.known.lock().entry(address.clone()).and_modify(|node| node.status = status);
@@ -102,7 +102,7 @@ impl Nodes {
                 return;
             }
             for error in members.iter().filter_map(|it| self.add(&it.address).err()) {
-                tracing::warn!(%error, "cannot follow a member");
+                tracing::warn!(%error, "cannot monitor a coordinator");
             }
             let _ = tokio::join!(sleep(IN_DOUBT), timeout(AT_REST, self.doubt.notified()));
         }
@@ -133,8 +133,11 @@ impl Nodes {
         let causes =
             known.values().filter_map(|it| it.status.as_ref().err()).flat_map(|it| &it.causes);
         Err(causes
-            .fold(CliError::unreachable("no coordinator answers"), CliError::because)
-            .hint("check that the nodes run, --endpoints, and your certificate"))
+            .fold(CliError::unreachable("no coordinator is reachable"), CliError::because)
+            .hint(
+                "check that the coordinators are running, and that --endpoints and your \
+                 certificate are correct",
+            ))
     }
 
     /// The newest view.
@@ -188,6 +191,6 @@ impl Nodes {
 }
 
 fn silent(address: &str) -> CliError {
-    CliError::unreachable("cannot ask for the status")
-        .because(format!("{address}: no answer in time"))
+    CliError::unreachable("cannot get the status")
+        .because(format!("{address}: the request timed out"))
 }

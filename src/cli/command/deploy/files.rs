@@ -66,7 +66,7 @@ revoked = "/etc/regent/revoked"
     );
     if layout.has_valkey() {
         let listen = address(host, SENTINEL_PORT);
-        text += "\n# For the clients of Sentinel. The port is read-only, and has no password.\n";
+        text += "\n# Port for Sentinel clients. It is read-only and has no password.\n";
         text += &format!("[sentinel]\nlisten = {listen}\n");
     }
     for (id, member) in (1..).zip(&layout.nodes) {
@@ -128,7 +128,7 @@ listen_host = "{ip}"
 port = {port}
 socket_dir = "/var/run/postgresql"
 passfile = "/var/lib/regent-agent/pgpass"
-# From where other instances connect.
+# Addresses from which the other instances connect.
 peers = {peers}
 client_hba = ["local all postgres peer", "host all all all scram-sha-256"]
 
@@ -145,7 +145,7 @@ pub fn of_valkey() -> ([(&'static str, String); 3], String) {
     let [own, replication, app] =
         [32; 3].map(|length| Alphanumeric.sample_string(&mut rand::rng(), length));
     let config = format!(
-        "# Keep this file equal on all hosts. Add maxmemory and the persistence that you need.
+        "# Keep this file identical on all hosts. Add maxmemory and the persistence that you need.
 user default off resetpass
 user regent on >{own} ~* &* +@all
 user replication on >{replication} +psync +replconf +ping
@@ -169,8 +169,8 @@ pub fn declaration(layout: &Layout, service: &Service) -> String {
 [policy]
 mode = "lease"
 ttl_ms = {ttl_ms}
-# A failover that may lose the writes of a longer time asks for approval.
-# For a dead host that is about ttl_ms.
+# A failover waits for approval if it may lose more than this many milliseconds of writes.
+# After a host failure, the possible loss is about ttl_ms.
 loss_bound.max_ms = {}
 "#,
             ttl_ms / 5 * 6
@@ -179,10 +179,11 @@ loss_bound.max_ms = {}
         format!(
             r#"
 [policy]
-# "quorum": commits wait for a standby, and a failover loses none. "lease": they do not wait, and can be lost.
+# "quorum": commits wait for a standby, so a failover loses no acknowledged commit.
+# "lease": commits do not wait, so a failover can lose the most recent ones.
 mode = "quorum"
 ttl_ms = {ttl_ms}
-# The primary goes on without the nodes, while its standbys acknowledge.
+# If the coordinators are unreachable, the primary keeps running while its standbys confirm commits.
 on_coordinator_loss = "hold"
 "#
         )

@@ -17,16 +17,21 @@ impl FromStr for Host {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (name, rest) = text.split_once('=').ok_or("write NAME=IP, as in db1=10.0.0.1")?;
+        let (name, rest) =
+            text.split_once('=').ok_or("use the form NAME=IP, for example db1=10.0.0.1")?;
         let (ip, place) = rest.split_once('@').unwrap_or((rest, ""));
         let (region, zone) = place.split_once('/').unwrap_or(("", place));
         let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || ".-".contains(c));
         if !is_plain || !name.starts_with(|c: char| c.is_ascii_alphanumeric()) {
-            return Err(format!("{name:?} is no host name: use letters, digits, '.' and '-'"));
+            return Err(format!(
+                "{name:?} is not a valid host name: use letters, digits, '.' and '-'"
+            ));
         }
         let ip = ip.parse().ok().filter(|ip: &IpAddr| !ip.is_unspecified());
-        let ip =
-            ip.ok_or("write the IP address at which the other hosts reach it, without a port")?;
+        let ip = ip.ok_or(
+            "specify the IP address that the other hosts use to reach this host, without a \
+                 port",
+        )?;
         Ok(Self { name: name.to_owned(), ip, region: region.to_owned(), zone: zone.to_owned() })
     }
 }

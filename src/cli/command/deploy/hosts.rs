@@ -13,25 +13,25 @@ use crate::error::{CliError, Outcome};
 /// Options of `deploy`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-A host is NAME=IP, NAME=IP@ZONE or NAME=IP@REGION/ZONE. Its instance gets its name.
+Write a host as NAME=IP, NAME=IP@ZONE or NAME=IP@REGION/ZONE. NAME is also its instance name.
 
 Examples:
   regent deploy --dir prod --trust-domain example.org --service orders db1=10.0.0.1 db2=10.0.0.2 db3=10.0.0.3
   regent deploy --dir prod --trust-domain example.org --service orders a=::2@a b=::3@b --node c=::4@c
 
-Copy the folder of each host to that host, and run its script `install` there as root.
+Then copy each directory in DIR/hosts to its host, and run the `install` script in it as root.
 ")]
 pub struct Args {
-    /// Hosts with a node and an instance of the database
+    /// Hosts that run both a coordinator and a database instance
     #[arg(value_name = "HOST")]
     hosts: Vec<Host>,
-    /// A host with a node alone
+    /// A host that runs only a coordinator
     #[arg(long, value_name = "HOST")]
     node: Vec<Host>,
-    /// A host with an instance alone
+    /// A host that runs only a database instance
     #[arg(long, value_name = "HOST")]
     database: Vec<Host>,
-    /// The directory to make. It holds the key of the authority: keep it safe
+    /// Directory to create. Keep it safe, because it contains the private key of the CA
     #[arg(long, value_name = "DIR")]
     pub(super) dir: PathBuf,
     /// Name of the cluster [default: the name of --dir]
@@ -40,7 +40,7 @@ pub struct Args {
     /// Name of the service that the instances form
     #[arg(long, value_name = "NAME")]
     service: Option<ServiceName>,
-    /// The database
+    /// The database engine
     #[arg(long, value_enum, default_value_t, conflicts_with = "patroni")]
     engine: EngineName,
     /// The data directory on the hosts [default: /var/lib/postgresql/SERVICE, or for Valkey
@@ -50,8 +50,9 @@ pub struct Args {
     /// The database's port [default: 5432, or 6379]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     port: Option<u16>,
-    /// Carry the settings of a Patroni cluster over: repeat it for each host's patroni.yml, and for the
-    /// output of `patronictl show-config`. They also give the defaults of --service, --data-dir and --port
+    /// Import the settings of a Patroni cluster. Repeat the option for each host's patroni.yml and
+    /// for the output of `patronictl show-config`. These files also provide the defaults of
+    /// --service, --data-dir and --port
     #[arg(long, value_name = "FILE")]
     patroni: Vec<PathBuf>,
     /// Your name, for the certificate of the first admin
@@ -65,7 +66,7 @@ impl Args {
         if self.service.is_none() {
             let scope = files.common("scope")?.map(str::parse::<ServiceName>).transpose();
             let unfit = |error| {
-                CliError::usage(format!("Patroni's scope is no name of a service: {error}"))
+                CliError::usage(format!("Patroni's scope is not a valid service name: {error}"))
             };
             self.service = scope.map_err(|error| unfit(error).hint("add --service"))?;
         }
@@ -108,7 +109,7 @@ impl Layout {
         let (mut names, mut ips) = (BTreeSet::new(), BTreeSet::new());
         for host in args.hosts.iter().chain(&args.node).chain(&args.database) {
             if !names.insert(&host.name) {
-                problems.push(format!("{} is named twice", host.name));
+                problems.push(format!("host {} is listed twice", host.name));
             } else if !ips.insert(host.ip) {
                 problems.push(format!("two hosts have the address {}", host.ip));
             }
@@ -116,19 +117,26 @@ impl Layout {
         let nodes = [args.hosts.clone(), args.node].concat();
         let hosts = [args.hosts, args.database].concat();
         if ![3, 5, 7, 9].contains(&nodes.len()) {
-            let fix = "use three or five; --node and --database name hosts with only one part";
-            problems.push(format!("the number of nodes is {}: {fix}", nodes.len()));
+            let fix = "use 3 or 5 (7 and 9 are also allowed); --node adds a host with only a \
+                 coordinator, and --database a host with only a database";
+            problems.push(format!("the number of coordinators is {}: {fix}", nodes.len()));
         }
         match (&args.service, hosts.len()) {
-            (None, 1..) => problems.push("the database has no name: add --service".to_owned()),
+            (None, 1..) => {
+                problems.push("the database service needs a name: add --service".to_owned())
+            }
             (Some(name), ..2) => problems.push(format!("{name} needs at least two instances")),
             _ => {}
         }
         if args.data_dir.as_ref().is_some_and(|dir| !dir.starts_with('/')) {
-            problems.push("--data-dir is no absolute path".to_owned());
+            problems.push("--data-dir must be an absolute path".to_owned());
         }
         if trust_domain.is_none() {
-            problems.push("add --trust-domain, like example.org: every identity has it".to_owned());
+            problems.push(
+                "add --trust-domain, for example example.org; it is part of the identity in \
+                 every certificate"
+                    .to_owned(),
+            );
         }
         let cluster = args.cluster.or_else(|| Some(args.dir.file_name()?.to_str()?.to_owned()));
         let cluster = cluster.unwrap_or_default();
@@ -136,7 +144,10 @@ impl Layout {
             problems.push("the cluster needs a name of 1 to 128 bytes: add --cluster".to_owned());
         }
         if !problems.is_empty() {
-            return Err(CliError { causes: problems, ..CliError::usage("nothing was written") });
+            return Err(CliError {
+                causes: problems,
+                ..CliError::usage("the options are invalid, so nothing was written")
+            });
         }
         let service = args.service.map(|name| {
             let is_valkey = args.engine == EngineName::Valkey;

@@ -39,18 +39,31 @@ pub fn run(context: &Context, args: Args) -> Outcome {
     let text = || {
         let mut text = import.as_ref().map(|it| it.report() + "\n").unwrap_or_default();
         for folder in &folders {
-            text +=
-                &format!("{}: copy it to its host, and run `install` in it\n", folder.display());
+            text += &format!(
+                "{}: copy this directory to its host, and run its `install` script as root\n",
+                folder.display()
+            );
         }
-        text += &format!("{}: name it in REGENT_CONFIG\n", client.display());
+        text += &format!(
+            "{}: your client configuration; set REGENT_CONFIG to this path\n",
+            client.display()
+        );
         if let Some(file) = &declaration {
-            text += &format!("{}: read it, then `regent services apply -f`\n", file.display());
+            text += &format!(
+                "{}: review this file, then apply it with `regent services apply -f`\n",
+                file.display()
+            );
         }
         if layout.has_valkey() {
-            text +=
-                &format!("{}: the password of the user app\n", dir.join(APP_PASSWORD).display());
+            text += &format!(
+                "{}: the password of the Valkey user `app`\n",
+                dir.join(APP_PASSWORD).display()
+            );
         }
-        text + &format!("{}: the authority; it stays here", dir.join("pki").display())
+        text + &format!(
+            "{}: the certificate authority; keep it safe, and do not copy it to the hosts",
+            dir.join("pki").display()
+        )
     };
     let notes = import.as_ref().map(|it| &it.notes);
     let value =
@@ -61,11 +74,14 @@ pub fn run(context: &Context, args: Args) -> Outcome {
 
 fn make(layout: &Layout, dir: &Path) -> Outcome<Option<Import>> {
     fs::DirBuilder::new().mode(0o700).create(dir).map_err(|error| {
-        let failed = CliError::usage(format!("cannot make {}", dir.display()));
+        let failed = CliError::usage(format!("cannot create {}", dir.display()));
         match error.kind() {
-            std::io::ErrorKind::AlreadyExists => failed.because("it exists").hint(
-                "name a new one; a running cluster grows by `regent members add` and `regent instances add`",
-            ),
+            std::io::ErrorKind::AlreadyExists => {
+                failed.because("the directory already exists").hint(
+                    "choose a new directory; to extend a running cluster, use `regent members add` \
+                 and `regent instances add`",
+                )
+            }
             _ => failed.caused_by(error),
         }
     })?;
@@ -83,7 +99,7 @@ fn declare(layout: &Layout, dir: &Path) -> Outcome<Option<Import>> {
     let import =
         layout.patroni.as_ref().map(|it| it.import(&service.hosts, &usual, &spec)).transpose()?;
     if let Some(import) = &import {
-        crate::declare::parse("the configuration of Patroni", &import.declaration)?;
+        crate::declare::parse("the Patroni configuration", &import.declaration)?;
     }
     write(&dir.join("service.toml"), import.as_ref().map_or(&usual, |it| &it.declaration))?;
     Ok(import)
@@ -93,7 +109,7 @@ fn fill(layout: &Layout, dir: &Path) -> Outcome<Option<Import>> {
     let import = declare(layout, dir)?;
     let authority = dir.join("pki");
     pki::init(&authority, &layout.trust_domain, pki::CA_DAYS, false)
-        .map_err(|error| refused("cannot make the authority", error))?;
+        .map_err(|error| refused("cannot create the certificate authority", error))?;
     let issue = |role: Role, name: String, host: Option<&Host>| {
         let what = format!("cannot issue a certificate for {role}/{name}");
         let names = host.iter().flat_map(|it| [it.name.clone(), it.ip.to_string()]).collect();

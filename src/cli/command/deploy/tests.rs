@@ -71,15 +71,15 @@ fn a_mistake_is_named_and_nothing_is_left() {
     let dir = Scratch::new("mistakes");
     let three = "a=10.0.0.1 b=10.0.0.2 c=10.0.0.3";
     for (words, said) in [
-        ("--service x a=10.0.0.1 b=10.0.0.2", "the number of nodes is 2"),
-        ("--service x a=10.0.0.1 a=10.0.0.2 c=10.0.0.3", "a is named twice"),
+        ("--service x a=10.0.0.1 b=10.0.0.2", "the number of coordinators is 2"),
+        ("--service x a=10.0.0.1 a=10.0.0.2 c=10.0.0.3", "host a is listed twice"),
         ("--service x a=10.0.0.1 b=10.0.0.1 c=10.0.0.3", "two hosts have the address"),
         ("--service x a=10.0.0.1 --node b=::2 --node c=::3", "at least two instances"),
-        ("--service x ../a=10.0.0.1", "is no host name"),
-        ("--service x a=db1.example.org", "write the IP address"),
-        ("--service x a=0.0.0.0", "write the IP address"),
+        ("--service x ../a=10.0.0.1", "is not a valid host name"),
+        ("--service x a=db1.example.org", "specify the IP address"),
+        ("--service x a=0.0.0.0", "specify the IP address"),
         (three, "add --service"),
-        (&format!("--service x --data-dir data {three}"), "no absolute path"),
+        (&format!("--service x --data-dir data {three}"), "must be an absolute path"),
         (&format!("--service x --admin ? {three}"), "cannot issue a certificate"),
     ] {
         let error = dir.deploy(words).expect_err(words).to_string();
@@ -209,7 +209,7 @@ fn a_file_that_cannot_be_imported_is_named_and_nothing_is_left() {
         (&["scope: a\nname: [b\nttl: 3"][..], "0.yml: line 3"),
         (&["scope: {{ cluster }}"], "render a template"),
         (&["# nothing"], "it is empty"),
-        (&["scope: x\nname: z"], "no host has its name"),
+        (&["scope: x\nname: z"], "matches no listed host"),
         (&[OF_A_HOST, "scope: other\nname: b"], "scope differs"),
         (&[OF_A_HOST, DYNAMIC, DYNAMIC], "a second file"),
         (&[OF_A_HOST, "synchronous_mode: maybe"], "synchronous_mode: use true or false"),

@@ -26,46 +26,46 @@ use crate::render::drill as render;
 /// The verbs of `drill`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Run a drill, measure it from outside, and print its report
+    /// Run a drill, measure it as a client, and print its report
     Run(run::Args),
-    /// Declare a drill that runs by itself, in the window of its plan
+    /// Schedule a drill to run automatically in the time window of its plan
     Add(schedule::AddArgs),
-    /// End the schedule of a declared drill
+    /// Remove a drill's schedule
     Remove {
-        /// Number of the schedule
+        /// ID of the schedule, as shown by `drill list`
         id: u64,
-        /// Reason, for the audit chain
+        /// Reason to record in the audit log
         #[arg(long)]
         reason: String,
     },
-    /// Run the declared drills of a service when they are due, and measure them from this host
+    /// Run a service's scheduled drills when due, measuring from this host
     Probe(schedule::ProbeArgs),
-    /// List drills, and the schedules of declared ones
+    /// List drills and drill schedules
     List {
-        /// Only of this service; default: of all
+        /// Show only this service [default: all services]
         #[arg(default_value = "", hide_default_value = true)]
         service: String,
     },
     /// Print the report of a drill, as Markdown or JSON
     Show {
-        /// Number of the drill
+        /// ID of the drill
         id: u64,
-        /// Write the report to this file too: HTML for a name with .html, else Markdown
+        /// Also write the report to this file: HTML if the name ends in .html, otherwise Markdown
         #[arg(long, value_name = "FILE")]
         page: Option<PathBuf>,
     },
-    /// Abort a drill. The primary goes home
+    /// Abort a drill, and switch back to the original primary
     Abort {
-        /// Number of the drill
+        /// ID of the drill
         id: u64,
-        /// Leave the primary where it is
+        /// Keep the current primary instead of switching back
         #[arg(long)]
         stay: bool,
-        /// Reason, for the audit chain
+        /// Reason to record in the audit log
         #[arg(long)]
         reason: String,
     },
-    /// Print a plan to begin with
+    /// Print an example drill plan
     Template,
 }
 

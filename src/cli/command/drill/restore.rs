@@ -33,21 +33,25 @@ struct Check {
 
 /// The recipe `name` of a file, for the archive of `service`.
 pub fn recipe(file: Option<&Path>, name: &str, service: &str) -> Outcome<Recipe> {
-    let file = file
-        .ok_or_else(|| CliError::usage("a restore needs a recipe").hint("give --recipes FILE"))?;
+    let file = file.ok_or_else(|| {
+        CliError::usage("a drill that restores a backup needs a recipe file")
+            .hint("add --recipes FILE")
+    })?;
     let failed = || format!("cannot use the recipes in {}", file.display());
     let text = regent_rpc::text::read(file).or_usage(failed)?;
     let mut all: BTreeMap<String, Entry> = toml::from_str(&text).or_usage(failed)?;
     let wrong = |why: String| CliError::usage(failed()).because(why);
-    let it = all.remove(name).ok_or_else(|| wrong(format!("there is no table [{name}]")))?;
+    let it = all.remove(name).ok_or_else(|| wrong(format!("the file has no [{name}] section")))?;
     if !it.program.first().is_some_and(|path| regent_rpc::hook::can_run(Path::new(path))) {
         return Err(wrong(
-            "program does not begin with the whole path of an executable file".into(),
+            "`program` must start with the absolute path of an executable file".into(),
         ));
     }
     if it.checks.is_empty() || !it.dir.is_absolute() || !it.dir.is_dir() {
         return Err(wrong(
-            "a recipe needs a check, and the whole path of a directory as dir".into(),
+            "a recipe needs at least one check, and `dir` must be the absolute path of an \
+             existing directory"
+                .into(),
         ));
     }
     Ok(Recipe {
@@ -75,7 +79,10 @@ pub async fn run(context: &Context, recipe: &Recipe, measured: &Mutex<Measured>)
         Measured { gap_ms: begun.elapsed().as_millis() as u64, ..Measured::default() };
     match ended {
         Ok(trial) => {
-            context.out.note(&format!("backup {} is restored, checked and removed", trial.backup));
+            context.out.note(&format!(
+                "backup {} was restored and checked, and the test copy was removed",
+                trial.backup
+            ));
             trial.caveat.iter().for_each(|caveat| context.out.note(caveat));
             figures.acked_count = recipe.checks.len() as u64;
             figures.lost =

@@ -40,16 +40,17 @@ Examples:
   PGUSER=drill PGPASSWORD=... PGDATABASE=shop regent drill run orders.toml --wait -o json
   regent drill run orders.toml --dsn 'host=haproxy port=5000 user=drill dbname=shop' --page drill.html
 
-The command is the drill's probe, and runs until the end. If it dies, the nodes take the primary home.
-Exit codes: 0 passed, 1 any other outcome, 2 a bad plan, 3 no node reachable.
+The command acts as the drill's probe, the client that measures downtime and data loss, and runs
+until the drill ends. If the command dies, the coordinators switch back to the original primary.
+Exit codes: 0 passed, 1 any other outcome, 2 invalid plan, 3 no coordinator is reachable.
 ")]
 pub struct Args {
-    /// The plan; `regent drill template` prints one
+    /// The drill's plan file; `regent drill template` prints an example
     file: PathBuf,
-    /// Also wait for another drill and for a cooldown, as long as the window is open
+    /// If another drill or a cooldown blocks this drill, wait as long as its time window is open
     #[arg(long)]
     wait: bool,
-    /// Write the report to this file too: HTML for a name with .html, else Markdown
+    /// Also write the report to this file: HTML if the name ends in .html, otherwise Markdown
     #[arg(long, value_name = "FILE")]
     page: Option<PathBuf>,
     #[command(flatten)]
@@ -59,7 +60,8 @@ pub struct Args {
 /// The options of the host that measures.
 #[derive(Debug, clap::Args)]
 pub struct Host {
-    /// Connection string of the probe. Without a host, the probe follows the write route
+    /// Connection string for the probe's test writes. Without a host, the probe connects to the
+    /// current primary
     #[arg(
         long,
         env = "REGENT_DSN",
@@ -68,17 +70,19 @@ pub struct Host {
         hide_default_value = true
     )]
     dsn: String,
-    /// Authority that signed the database servers; the probe then uses TLS
+    /// CA certificate of the database servers; enables TLS
     #[arg(long, env = "PGSSLROOTCERT", value_name = "FILE")]
     dsn_ca: Option<PathBuf>,
-    /// The driver that the probe writes through, with `engine = "driver"` [default: the one for Valkey]
+    /// Driver for the probe's writes, if the service has `engine = "driver"` [default: the Valkey
+    /// driver]
     #[arg(long, env = "REGENT_DRIVER", value_name = "COMMAND")]
     driver: Option<String>,
-    /// That driver's settings with the probe's login, as a JSON object
+    /// Settings for --driver, including the probe's login, as a JSON object
     #[arg(long, env = "REGENT_DRIVER_SETTINGS", hide_env_values = true, value_name = "JSON",
           default_value = "{}", value_parser = driver::parse_settings)]
     driver_settings: serde_json::Value,
-    /// This host's recipes, for a plan that restores a backup
+    /// File with restore recipes (how to restore and check a backup on this host), for a plan that
+    /// restores a backup
     #[arg(long, value_name = "FILE")]
     pub recipes: Option<PathBuf>,
 }
@@ -86,9 +90,10 @@ pub struct Host {
 impl Host {
     pub fn login(&self) -> Outcome<Login> {
         let login = Login::new(&self.dsn, self.dsn_ca.as_deref(), |name| std::env::var(name).ok());
-        let login = login.or_usage(|| "the probe cannot use this login".to_owned());
+        let login = login
+            .or_usage(|| "cannot use the connection settings for the drill's probe".to_owned());
         login.map_err(|error| {
-            error.hint("write --dsn 'user=... dbname=...'; for TLS add --dsn-ca FILE")
+            error.hint("use --dsn 'user=... dbname=...'; for TLS, add --dsn-ca FILE")
         })
     }
 
@@ -156,7 +161,8 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     Err(match drill.stranded.as_str() {
         "" => error,
         why => error.because(why).hint(format!(
-            "the primary is not at home: `regent switchover {service} --to {}`",
+            "the original primary was not restored; to switch back, run `regent switchover \
+             {service} --to {}`",
             drill.home
         )),
     })
@@ -177,7 +183,7 @@ pub async fn conduct(
         probe: probe.run.into(),
         waits,
     };
-    let answer = cluster.call("begin the drill", method::BEGIN_DRILL, &request);
+    let answer = cluster.call("start the drill", method::BEGIN_DRILL, &request);
     let drill = answer.await?.drill.unwrap_or_default();
     let (id, counts) = (drill.id, AtomicBool::new(false));
     let is_mine = drill.probe == request.probe;
@@ -195,9 +201,9 @@ pub async fn conduct(
         }
     } else if is_mine && drill.outcome.is_empty() {
         let figures = || (probe.run.into(), probe.measured());
-        context
-            .out
-            .note(&format!("drill {id} is asked for; `regent drill abort {id}` ends it early"));
+        context.out.note(&format!(
+            "requested drill {id}; to stop it early, run `regent drill abort {id}`"
+        ));
         let writes = probe.write_and_count(|| counts.load(Ordering::Relaxed));
         let work = futures::future::join3(
             probe.follow_routes(cluster, &service),
@@ -213,7 +219,10 @@ pub async fn conduct(
     } else if is_mine {
         drill
     } else {
-        context.out.note(&format!("{} has asked for this drill already, as drill {id}", drill.by));
+        context.out.note(&format!(
+            "{} has already requested this drill; following it as drill {id}",
+            drill.by
+        ));
         follow(context, cluster, drill, None, None).await?
     };
     Ok(drill)
@@ -259,7 +268,7 @@ async fn follow_steps(
             };
             tokio::time::timeout(ANSWER_WITHIN, call)
                 .await
-                .map_err(|_| tonic::Status::unavailable("no answer in time"))?
+                .map_err(|_| tonic::Status::unavailable("the request timed out"))?
         });
         let now = match answer.await {
             Ok(answer) => answer.drill.unwrap_or_default(),
@@ -268,7 +277,8 @@ async fn follow_steps(
             }
             Err(error) => {
                 return Err(error.because(format!(
-                    "the nodes take the primary home; see `regent drill show {id}`"
+                    "the coordinators will switch back to the original primary; see `regent \
+                     drill show {id}`"
                 )));
             }
         };
@@ -280,7 +290,7 @@ async fn follow_steps(
             None => {}
         }
         if now.reason != drill.reason && now.stage() != Some(Stage::Over) {
-            context.out.note(&format!("it stops: {}", now.reason));
+            context.out.note(&format!("the drill is stopping: {}", now.reason));
         }
         for taken in now.taken.iter().skip(drill.taken.len()) {
             context.out.note(&format!("{}; expected: {}", taken.step, taken.forecast));

@@ -27,16 +27,17 @@ const ASK_AGAIN: Duration = Duration::from_secs(60);
 Example:
   regent drill add orders.toml --every-days 28 --reason 'monthly rehearsal'
 
-The drill runs in the window of its plan, once `regent drill probe` runs for its service.
-A plan with the same name and service replaces the earlier one.
+The drill runs in the time window of its plan, but only while `regent drill probe` is running for
+its service. A plan with the same name and service replaces the earlier one.
 ")]
 pub struct AddArgs {
-    /// The plan, with a window; `regent drill template` prints one
+    /// The drill's plan file, which must have a time window; `regent drill template` prints an
+    /// example
     file: PathBuf,
-    /// Let at least so many days pass between two runs; default: run in each window
+    /// Minimum number of days between two runs [default: run in every window]
     #[arg(long, value_name = "DAYS", default_value_t = 0, hide_default_value = true)]
     every_days: u32,
-    /// Reason, for the audit chain
+    /// Reason to record in the audit log
     #[arg(long)]
     reason: String,
 }
@@ -47,10 +48,11 @@ pub struct AddArgs {
 Example:
   PGUSER=drill PGPASSWORD=... PGDATABASE=shop regent drill probe orders
 
-The command runs until it is stopped. Several probes of one service may run: one of them measures each drill.
+The command runs until you stop it. You can run several probes for one service; only one of them
+measures each drill.
 ")]
 pub struct ProbeArgs {
-    /// The service whose declared drills this probe runs
+    /// The service whose scheduled drills this probe runs
     service: String,
     #[command(flatten)]
     host: Host,
@@ -59,12 +61,14 @@ pub struct ProbeArgs {
 pub async fn add(context: &Context, args: AddArgs) -> Outcome {
     let plan = read_plan(&args.file)?;
     if plan.window.is_none() {
-        let error = CliError::usage(format!("{} has no window", args.file.display()));
-        return Err(
-            error.hint("name the days and hours of the drill, as in `regent drill template`")
-        );
+        let error =
+            CliError::usage(format!("the plan in {} has no time window", args.file.display()));
+        return Err(error.hint(
+            "add the days and hours when the drill may run; `regent drill template` shows \
+                 an example",
+        ));
     }
-    needs_level(&with_drills(context, "drill").await?, "a schedule of a drill", RECOVERY_LEVEL)
+    needs_level(&with_drills(context, "drill").await?, "scheduling a drill", RECOVERY_LEVEL)
         .await?;
     let (service, AddArgs { every_days, reason, .. }) = (plan.service.clone(), args);
     let spec = v1::WindowSpec {
@@ -75,7 +79,9 @@ pub async fn add(context: &Context, args: AddArgs) -> Outcome {
         ..Default::default()
     };
     windows::add(context, spec).await?;
-    context.out.note(&format!("it runs only while `regent drill probe {service}` does"));
+    context
+        .out
+        .note(&format!("the drill runs only while `regent drill probe {service}` is running"));
     Ok(())
 }
 
@@ -104,7 +110,7 @@ pub async fn probe(context: &Context, args: ProbeArgs) -> Outcome {
             Ok(all) => {
                 run_due(context, &cluster, &args.host, &all, &mut asked).await;
                 format!(
-                    "{} has {} declared drills; waiting for their windows",
+                    "{} has {} scheduled drills; waiting for their time windows",
                     args.service,
                     all.len()
                 )

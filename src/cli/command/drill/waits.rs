@@ -14,7 +14,7 @@ const ASK_EVERY: Duration = Duration::from_secs(2);
 /// Asks the leader. The text is empty if the drill is not waiting, or if the leader does not answer.
 pub async fn ask(cluster: &Cluster, id: u64) -> String {
     let request = ShowDrillRequest { id, explains: true };
-    let call = cluster.call("ask what the drill waits for", method::SHOW_DRILL, &request);
+    let call = cluster.call("find out what the drill is waiting for", method::SHOW_DRILL, &request);
     let answer = tokio::time::timeout(ASK_EVERY, call).await.ok().and_then(Result::ok);
     answer.and_then(|it| it.drill).map(|it| it.waiting_for).unwrap_or_default()
 }

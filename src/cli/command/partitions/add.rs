@@ -28,34 +28,35 @@ Examples:
   regent partitions add shop --dsn user=admin --discard
   regent partitions add shop --dsn user=admin --second-dsn user=admin2
 
-It logs in at the primary of each site as a superuser, with the password from PGPASSWORD. For the
-second site, REGENT_SECOND_PASSWORD comes first. The command may be repeated at any time. It compares
-the rows of the tables that a migration has changed, and refills the sites if they differ. A refill
-goes on if you interrupt the wait for it.
+The command logs in to the primary of each site as a superuser, with the password from PGPASSWORD.
+For the second site, REGENT_SECOND_PASSWORD takes precedence. You can run the command again at any
+time. It compares the rows of the tables that a schema migration has changed. If they differ, it
+refills the sites: a site reloads the other site's partitions. A refill continues even if you
+interrupt the command.
 ")]
 pub struct Args {
-    /// The pair
+    /// Name of the pair of sites
     pair: String,
     /// Connection string of a superuser, without host and database
     #[arg(long, default_value = "")]
     dsn: String,
-    /// The same for the second site; default: --dsn
+    /// Connection string for the second site [default: the value of --dsn]
     #[arg(long, value_name = "DSN")]
     second_dsn: Option<String>,
-    /// Authority that signed the database servers; the command then uses TLS
+    /// CA certificate of the database servers; enables TLS
     #[arg(long, env = "PGSSLROOTCERT", value_name = "FILE")]
     dsn_ca: Option<PathBuf>,
-    /// Replace the rows that new tables have in the site that owns no partition
+    /// Discard the existing rows of new tables in the site that owns no partition
     #[arg(long)]
     discard: bool,
-    /// Do not wait until both sites stream
+    /// Do not wait until both sites are replicating
     #[arg(long)]
     no_wait: bool,
 }
 
 fn login(args: &Args, side: Side, site: &v1::PairSite) -> Outcome<Option<(Login, String)>> {
     if site.primary.is_empty() {
-        let why = format!("{} has no primary now", site.name);
+        let why = format!("{} currently has no primary", site.name);
         return if site.state() == SiteState::Lost {
             Ok(None)
         } else {
@@ -70,8 +71,8 @@ fn login(args: &Args, side: Side, site: &v1::PairSite) -> Outcome<Option<(Login,
     let login = Login::new(dsn, args.dsn_ca.as_deref(), variable);
     let login = login.or_usage(|| "cannot use this connection string".to_owned())?;
     if login.names_hosts() {
-        return Err(CliError::usage("the connection string names a host")
-            .hint("leave it out: Regent knows the primaries"));
+        return Err(CliError::usage("the connection string must not specify a host")
+            .hint("remove the host; Regent connects to the current primary of each site"));
     }
     Ok(Some((login, site.primary.clone())))
 }
@@ -79,7 +80,7 @@ fn login(args: &Args, side: Side, site: &v1::PairSite) -> Outcome<Option<(Login,
 /// One pass over both sites, with the pair as it was before.
 async fn pass(context: &Context, cluster: &Cluster, args: &Args) -> Outcome<(v1::Pair, Added)> {
     let pair = get(cluster, &args.pair).await?;
-    let odd = || "the node answered with a malformed pair".to_owned();
+    let odd = || "the coordinator returned an invalid description of the pair".to_owned();
     let spec = pair_spec_in(pair.spec.clone().unwrap_or_default()).or_internal(odd)?;
     let [first, second] = &pair.sites[..] else { return Err(CliError::internal(odd())) };
     let owns_all =
@@ -93,7 +94,7 @@ async fn pass(context: &Context, cluster: &Cluster, args: &Args) -> Outcome<(v1:
     let added = add(wish, &|step| context.out.note(&step)).await.map_err(|error| {
         let error = CliError::refused(format!("cannot add the tables of {}", spec.name))
             .because(error.to_string());
-        error.hint("correct that, and run the command again: it goes on where it has stopped")
+        error.hint("fix the problem and run the command again; it continues from where it stopped")
     })?;
     Ok((pair, added))
 }
@@ -109,15 +110,18 @@ async fn settle(
     while let Some(Unsettled { why, refills }) = unsettled {
         let pair = get(cluster, &args.pair).await?;
         if passes.next().is_none() || args.no_wait {
-            let hint = "run the command without --no-wait, which refills the sites; `regent verify` \
-              names the rows";
-            return Err(CliError::refused(format!("the sites of {} are not equal", args.pair))
-                .because(why)
-                .hint(hint));
+            let hint = "run the command without --no-wait, so that each site reloads the other \
+                 site's partitions; `regent verify` lists the rows that differ";
+            return Err(CliError::refused(format!(
+                "the data differs between the sites of {}",
+                args.pair
+            ))
+            .because(why)
+            .hint(hint));
         }
         context.out.note(&why);
         for site in refills.iter().map(|side| &pair.sites[*side as usize].name) {
-            context.out.note(&format!("{site} loads the other site's partitions again"));
+            context.out.note(&format!("{site} is reloading the other site's partitions"));
             // The cause names tables, and so can be longer than a reason may be.
             let reason = format!("after a migration, {why}").chars().take(200).collect();
             of_site(context, OfSite { pair: args.pair.clone(), site: site.clone(), reason }, false)
@@ -145,14 +149,14 @@ pub(super) async fn run(context: &Context, cluster: &Cluster, args: Args) -> Out
         || match (added.tables.len(), &added.mended[..]) {
             (0, _) if !refilled.is_empty() => {
                 format!(
-                    "the sites of {name} are equal again, after a refill of {}",
+                    "the sites of {name} have the same data again, after a refill of {}",
                     refilled.join(" and ")
                 )
             }
-            (0, []) => format!("all tables of {name} are guarded and replicated already"),
-            (0, mended) => format!("the guards are back: {}", mended.join(", ")),
+            (0, []) => format!("all tables of {name} already have write guards and are replicated"),
+            (0, mended) => format!("restored the write guards: {}", mended.join(", ")),
             (count, _) => {
-                format!("{count} more tables of {name} are guarded and replicated")
+                format!("{count} more tables of {name} now have write guards and are replicated")
             }
         },
     );

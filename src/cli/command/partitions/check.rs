@@ -14,7 +14,7 @@ use crate::error::{CliError, Context as _, Outcome};
 const READ_WITHIN: Duration = Duration::from_secs(60);
 const SCRIPT_HEAD: &str = "\
 -- Run with `psql -X -v ON_ERROR_STOP=1 -f FILE` as the owner of the tables, outside a transaction.
--- If a lock times out, a new check prints the rest.
+-- If a lock times out, run the check again to get the remaining statements.
 SET client_encoding = 'UTF8'; SET standard_conforming_strings = on;
 ";
 
@@ -23,41 +23,46 @@ SET client_encoding = 'UTF8'; SET standard_conforming_strings = on;
 #[command(after_help = "\
 Examples:
   regent partitions check 'host=db1 user=app dbname=shop'
-  regent partitions check postgresql://app@db1/shop --shared currencies,logins --sql > two-sites.sql
+  regent partitions check postgresql://app@db1/shop --shared currencies,logins --sql > fixes.sql
 
-The check needs no cluster and no rights, and changes nothing. It takes the password from PGPASSWORD.
-Exit codes: 0 nothing lacks, or --sql has printed a script; 1 something lacks; 2 bad input; 3 no answer.
+The check needs no coordinators and no special privileges, and changes nothing. It reads the
+password from PGPASSWORD.
+Exit codes: 0 the schema is ready, or --sql printed a script; 1 changes are needed; 2 invalid input;
+3 the database is unreachable.
 ")]
 pub struct CheckArgs {
     /// Connection string or URI of the database, on a primary or a standby
     dsn: String,
-    /// Authority that signed the database server; the check then uses TLS
+    /// CA certificate of the database server; enables TLS
     #[arg(long, env = "PGSSLROOTCERT", value_name = "FILE")]
     dsn_ca: Option<PathBuf>,
-    /// The integer column that is to name the partition of each row
+    /// The integer column that identifies the partition of each row
     #[arg(long, default_value = "part", value_parser = column)]
     column: String,
-    /// Tables that one site writes for both, such as currencies or logins
+    /// Tables that only one site writes and both sites read, such as currencies or logins
     #[arg(long, value_name = "TABLE", value_delimiter = ',')]
     shared: Vec<String>,
-    /// Tables that are not to be replicated
+    /// Tables to exclude from replication
     #[arg(long, value_name = "TABLE", value_delimiter = ',')]
     local: Vec<String>,
-    /// Print all statements as one script for psql, in the order that works
+    /// Print all statements as one psql script, in the order in which they must run
     #[arg(long)]
     sql: bool,
 }
 
 fn column(text: &str) -> Result<String, &'static str> {
-    (1..=63).contains(&text.len()).then(|| text.to_owned()).ok_or("a name has 1 to 63 bytes")
+    (1..=63)
+        .contains(&text.len())
+        .then(|| text.to_owned())
+        .ok_or("a column name must be 1 to 63 bytes long")
 }
 
 pub(super) async fn run(context: &Context, args: CheckArgs) -> Outcome {
     let report = check(&read(&args).await?, &args.shared, &args.local)
         .or_usage(|| "cannot check the schema".to_owned())?;
     if report.tables.is_empty() {
-        return Err(CliError::usage("the database has no table")
-            .hint("name the application's database with dbname="));
+        return Err(CliError::usage("the database has no tables")
+            .hint("specify the application's database with dbname= in the connection string"));
     }
     if args.sql {
         return script(context, &report);
@@ -68,13 +73,17 @@ pub(super) async fn run(context: &Context, args: CheckArgs) -> Outcome {
         return if report.server.is_empty() {
             Ok(())
         } else {
-            Err(CliError::refused("all tables are ready, and the server is not"))
+            Err(CliError::refused("all tables are ready, but the server's configuration is not"))
         };
     }
     let hint = match report.script() {
-        Some(_) => "run the statements as --sql prints them: in order, and with timeouts for locks",
+        Some(_) => {
+            "add --sql to get these statements as a script, in the right order and with lock \
+             timeouts"
+        }
         None => {
-            "begin with what is marked \"by hand\"; then --sql prints the rest, with timeouts for locks"
+            "first fix the items marked \"by hand\"; --sql then prints a script for the rest, \
+             with lock timeouts"
         }
     };
     Err(CliError::refused(format!("{lacking} of {} tables are not ready", report.tables.len()))
@@ -83,24 +92,25 @@ pub(super) async fn run(context: &Context, args: CheckArgs) -> Outcome {
 
 async fn read(args: &CheckArgs) -> Outcome<Catalog> {
     const HINT: &str =
-        "write 'host=... user=... dbname=...'; for TLS leave sslmode out and add --dsn-ca FILE";
+        "use the form 'host=... user=... dbname=...'; for TLS, omit sslmode and add --dsn-ca FILE";
     let login = Login::new(&args.dsn, args.dsn_ca.as_deref(), |name| std::env::var(name).ok());
     let login = login
         .or_usage(|| "cannot use this connection string".to_owned())
         .map_err(|error| error.hint(HINT))?;
     if !login.names_hosts() {
-        return Err(CliError::usage("the connection string names no host").hint(HINT));
+        return Err(CliError::usage("the connection string does not specify a host").hint(HINT));
     }
     let unread = |why: String| CliError::unreachable("cannot read the schema").because(why);
     let read = tokio::time::timeout(READ_WITHIN, Catalog::read(login, &args.column)).await;
-    read.map_err(|_| unread("no answer came within a minute".to_owned()))?
+    read.map_err(|_| unread("the database did not respond within a minute".to_owned()))?
         .map_err(|error| unread(error.words()))
 }
 
 fn script(context: &Context, report: &Report) -> Outcome {
     let Some(script) = report.script() else {
         let manual = report.findings().filter(|(_, it)| it.is_manual());
-        let error = CliError::refused("there is no script until these are mended by hand");
+        let error =
+            CliError::refused("cannot generate a script until you fix these problems by hand");
         return Err(manual.fold(error, |error, (table, it)| {
             error.because(format!("{table}: {}; {}", it.problem, it.advice))
         }));

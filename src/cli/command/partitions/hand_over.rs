@@ -24,18 +24,18 @@ Examples:
   regent partitions move shop --to shop-us --reason evacuation
   regent partitions move shop --home --reason done
 
-A hand-over that cannot succeed is aborted, and the owner stays.
+If a hand-over cannot succeed, it is aborted, and the partition stays with its current owner.
 ")]
 pub struct Args {
     /// PAIR/PARTITION, or PAIR for all its partitions
     what: String,
-    /// The next owner
+    /// The site that becomes the owner
     #[arg(long, value_name = "SITE", required_unless_present = "home")]
     to: Option<String>,
-    /// Move each partition to its home
+    /// Move each partition back to its declared home site
     #[arg(long, conflicts_with = "to")]
     home: bool,
-    /// Reason, for the audit chain
+    /// Reason to record in the audit log
     #[arg(long)]
     reason: String,
 }
@@ -68,8 +68,8 @@ pub(super) async fn run(context: &Context, cluster: &Cluster, args: Args) -> Out
         let changed = hand_over(cluster, &route, &request).await?;
         let ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
         if !context.out.is_json() {
-            let when = if changed { format!("now, after {ms} ms") } else { "already".to_owned() };
-            println!("{to} writes {route} {when}");
+            let when = if changed { format!("moved in {ms} ms") } else { "no change".to_owned() };
+            println!("{to} owns {route} ({when})");
         }
         moved
             .push(json!({ "partition": one.name, "owner": to, "changed": changed, "took_ms": ms }));
@@ -97,12 +97,14 @@ async fn hand_over(
             (_, Some(it)) if it.owner == request.to && it.open => return Ok(changed),
             (Some(open), _) if open.stage() == HandOverStep::GivenUp => {
                 let error = CliError::refused(format!("cannot {what}")).because(open.why);
-                return Err(error.hint("the owner has stayed, and nothing is lost"));
+                return Err(
+                    error.hint("the partition stays with its current owner, and no data was lost")
+                );
             }
             (None, Some(it)) if it.owner != request.to => break,
             _ => tokio::time::sleep(LOOK_EVERY).await,
         }
     }
-    Err(CliError::refused(format!("the hand-over of {route} was not seen to end"))
+    Err(CliError::refused(format!("cannot confirm that the hand-over of {route} has finished"))
         .hint(format!("see `regent partitions list {}`", request.pair)))
 }

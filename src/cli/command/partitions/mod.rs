@@ -16,34 +16,36 @@ use crate::error::Outcome;
 /// The verbs of `partitions`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Read a schema, and print what each table lacks, with the statements that mend it
+    /// Check whether a schema is ready for two sites, and print the SQL to fix it
     Check(check::CheckArgs),
-    /// Guard and replicate the tables of a pair: at first, and after each migration
+    /// Set up write guards and replication for a pair's tables. Run it at setup and after every
+    /// schema migration
     Add(add::Args),
     /// Show the owner of each partition, and the state of both sites
     List {
-        /// Only this pair; default: all
+        /// Show only this pair of sites [default: all pairs]
         #[arg(default_value = "", hide_default_value = true)]
         pair: String,
         #[command(flatten)]
         read: Read,
     },
-    /// Hand a partition over to the other site, without a loss
+    /// Hand a partition over to the other site, without losing data
     Move(hand_over::Args),
-    /// Ask approvers to give a site up, so that the other one writes all partitions
+    /// Request approval to give up a site and move its partitions to the other
     Takeover(OfSite),
-    /// Have a site load the other one's partitions again. A lost site then exports nothing
+    /// Make a site reload the other site's partitions. A lost site then cannot export its
+    /// unreplicated transactions
     Refill(OfSite),
 }
 
 /// Options of the verbs for one site.
 #[derive(Debug, clap::Args)]
 pub struct OfSite {
-    /// The pair
+    /// Name of the pair of sites
     pair: String,
-    /// The site that is given up, or refilled
+    /// The site to give up or to refill
     site: String,
-    /// Reason, for the audit chain
+    /// Reason to record in the audit log
     #[arg(long)]
     reason: String,
 }
@@ -76,7 +78,7 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
 async fn of_site(context: &Context, args: OfSite, is_takeover: bool) -> Outcome<Vec<v1::Pair>> {
     let (cluster, OfSite { pair, site, reason }) = (open(context).await?, args);
     let (what, method) = match is_takeover {
-        true => (format!("ask to give {site} up"), method::ASK_TAKEOVER),
+        true => (format!("request approval to give up {site}"), method::ASK_TAKEOVER),
         false => (format!("refill {site}"), method::REFILL_SITE),
     };
     let request = v1::SiteRequest { request: cluster.request(), pair, site, reason };

@@ -41,39 +41,47 @@ pub struct Carried {
 #[rustfmt::skip]
 const WITHOUT_PLACE: &[(&[&str], Fate, &str)] = &[
     (&["etcd", "etcd3", "consul", "zookeeper", "exhibitor", "kubernetes", "raft", "namespace"],
-        Fate::Needless, "the nodes are the store"),
+        Fate::Needless, "the coordinators replace the DCS"),
     (&["ttl", "loop_wait", "retry_timeout"], Fate::Needless,
-        "agents report at once; policy.ttl_ms and policy.detection have Regent's times"),
-    (&["bootstrap"], Fate::Needless, "the cluster exists"),
-    (&["log"], Fate::Needless, "the agent logs to the journal"),
+        "agents report changes immediately; see policy.ttl_ms and policy.detection for timeouts"),
+    (&["bootstrap"], Fate::Needless, "the database is already initialized"),
+    (&["log"], Fate::Needless, "the agent logs to the systemd journal"),
     (&["ctl", "restapi.authentication", "restapi.allowlist", "restapi.allowlist_include_members"],
-        Fate::Needless, "the port is read-only, and commands use certificates"),
+        Fate::Needless,
+        "the agent's HTTP port is read-only, and commands authenticate with certificates"),
     (&["postgresql.authentication", "postgresql.pgpass", "postgresql.use_unix_socket",
-        "postgresql.use_unix_socket_repl"], Fate::Needless, "the adoption makes Regent's own roles"),
+        "postgresql.use_unix_socket_repl"], Fate::Needless,
+        "`regent agent adopt` creates Regent's own roles"),
     (&["postgresql.use_pg_rewind", "postgresql.use_slots",
         "postgresql.remove_data_directory_on_rewind_failure",
         "postgresql.remove_data_directory_on_diverged_timelines", "check_timeline", "member_slots_ttl",
         "ignore_slots", "max_timelines_history"],
         Fate::Needless, "Regent always rewinds or clones, and keeps only its own slots"),
     (&["postgresql.connect_address", "postgresql.config_dir"], Fate::Needless,
-        "the list of hosts has the address, and the adoption finds the files"),
+        "the address comes from the host list, and `regent agent adopt` finds the files"),
     (&["restapi.cafile", "restapi.verify_client"], Fate::Warning,
-        "the port asks for no client certificate; it is read-only"),
+        "the agent's HTTP port is read-only, and does not require a client certificate"),
     (&["restapi.keyfile_password"], Fate::Unsupported, "decrypt the key with `openssl pkey`"),
-    (&["postgresql.callbacks"], Fate::Unsupported, "hooks.role of the agent has other arguments"),
+    (&["postgresql.callbacks"], Fate::Unsupported,
+        "use the agent's hooks.role instead, which takes different arguments"),
     (&["postgresql.pre_promote"], Fate::Unsupported,
-        "hooks.fence of the nodes runs only when a proof is missing"),
+        "the coordinators' hooks.fence is similar, but runs only if Regent cannot prove that \
+         the old primary is fenced"),
     (&["postgresql.create_replica_methods", "postgresql.basebackup", "postgresql.pgbackrest"],
         Fate::Unsupported, "Regent clones with pg_basebackup"),
-    (&["watchdog"], Fate::Unsupported, "the kernel fences PostgreSQL; [watchdog] of the agent adds a device"),
+    (&["watchdog"], Fate::Unsupported,
+        "Regent fences PostgreSQL through the kernel; to add a watchdog device, use [watchdog] \
+         in the agent's configuration"),
     (&["slots"], Fate::Unsupported,
-        "physical slots do not follow a failover; for logical ones see docs/postgres.md"),
+        "physical slots do not survive a failover; for logical slots, see docs/postgres.md"),
     (&["standby_cluster"], Fate::Unsupported,
         "do not adopt this cluster: let a new service follow its primary, see docs/follow.md"),
-    (&["tags.replicatefrom", "tags.nostream"], Fate::Unsupported, "each standby streams from the primary"),
+    (&["tags.replicatefrom", "tags.nostream"], Fate::Unsupported,
+        "every standby streams directly from the primary"),
     (&["primary_start_timeout", "master_start_timeout", "primary_stop_timeout", "master_stop_timeout"],
-        Fate::Unsupported, "Regent fails a crashed primary over whenever it can"),
-    (&["pause"], Fate::Unsupported, "the service begins without a pause: see `regent pause`"),
+        Fate::Unsupported,
+        "Regent always fails over after a crash of the primary, if a failover is possible"),
+    (&["pause"], Fate::Unsupported, "the service starts unpaused; see `regent pause`"),
 ];
 
 pub fn text<'k>(keys: &'k Keys, key: &str) -> Option<&'k str> {
@@ -130,7 +138,7 @@ impl Carried {
                 key.strip_prefix(it).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
             };
             if key == "tags.nostream" && value.as_str().map(flag) == Some(Ok(false)) {
-                all.note(Fate::Needless, key, "each standby streams");
+                all.note(Fate::Needless, key, "every standby uses streaming replication");
                 continue;
             }
             if let Some((_, fate, why)) =
@@ -149,7 +157,8 @@ impl Carried {
             }
         }
         if !keys.contains_key("postgresql.pg_hba") {
-            let why = "Patroni has no rules: copy those of pg_hba.conf into postgres.client_hba";
+            let why = "the Patroni files contain no pg_hba rules; copy the rules from pg_hba.conf \
+                 into postgres.client_hba";
             all.note(Fate::Warning, "postgresql.pg_hba", why);
         }
         Ok(all)
@@ -162,20 +171,21 @@ impl Carried {
     fn replication(&mut self, is_sync: bool, is_strict: bool, is_failsafe: bool) {
         if !is_sync {
             set(&mut self.service, "policy.mode", "lease");
-            let why = "a failover can lose the commits of one lease, as policy.loss_bound shows; \
-                mode = \"quorum\" loses none";
+            let why = "replication is asynchronous, so a failover can lose about one lease period \
+                 of commits (see policy.loss_bound); mode = \"quorum\" loses none";
             self.note(Fate::Warning, "synchronous_mode", why);
         } else if !is_strict {
             set(&mut self.service, "policy.on_too_few_sync", "degrade");
-            let why =
-                "without a standby, commits go on unprotected, and a failover then needs approval";
+            let why = "if no standby is available, commits continue unreplicated, and a failover \
+                 then needs approval";
             self.note(Fate::Warning, "synchronous_mode_strict", why);
         }
         if !is_failsafe {
             self.note(
                 Fate::Warning,
                 "failsafe_mode",
-                "the primary now goes on without the nodes while its standbys answer",
+                "the primary will keep running when the coordinators are unreachable, as long \
+                 as its standbys respond",
             );
         }
     }
@@ -188,7 +198,7 @@ impl Carried {
         };
         let lines: Option<Vec<_>> =
             lines.iter().filter(|it| !it.is_null()).map(Value::as_str).collect();
-        set(table, place, lines.ok_or("a line is no text; put it in quotes")?);
+        set(table, place, lines.ok_or("an entry is not a string; put it in quotes")?);
         Ok(Taken::To(place.to_owned()))
     }
 
@@ -206,7 +216,7 @@ impl Carried {
         }
         let (table, place, value): (_, _, toml::Value) = match key {
             "scope" => return Ok(Taken::to("name")),
-            "name" => return Ok(Taken::to("the instance has the name of its host")),
+            "name" => return Ok(Taken::to("the instance is named after its host")),
             "synchronous_mode" => return Ok(Taken::to("policy.mode")),
             "failsafe_mode" => return Ok(Taken::to("policy.on_coordinator_loss")),
             "postgresql.data_dir" => return Ok(Taken::to("postgres.data_dir")),
@@ -216,12 +226,12 @@ impl Carried {
             "synchronous_mode_strict" | "synchronous_node_count" | "maximum_lag_on_syncnode"
                 if !is_sync =>
             {
-                return Ok(Taken::Not(Fate::Needless, "commits wait for no standby".to_owned()));
+                return Ok(Taken::Not(Fate::Needless, "replication is asynchronous".to_owned()));
             }
             "maximum_lag_on_failover" | "maximum_lag_on_syncnode" if is_sync => {
                 return Ok(Taken::Not(
                     Fate::Needless,
-                    "the sync set is a quorum, and a failover loses no commit".to_owned(),
+                    "with quorum commit, a failover loses no acknowledged commit".to_owned(),
                 ));
             }
             "synchronous_mode_strict" => return Ok(Taken::to("policy.on_too_few_sync")),
@@ -234,7 +244,8 @@ impl Carried {
                 )
             }
             "maximum_lag_on_failover" => {
-                let why = "Regent counts the WAL of a whole lease too, and asks for approval above the bound";
+                let why = "Regent also counts one lease period of WAL as possibly lost, and waits \
+                     for approval above this limit";
                 self.note(Fate::Warning, key, why);
                 (&mut self.service, "policy.loss_bound.max_bytes", number(value)?.into())
             }
@@ -268,7 +279,7 @@ impl Carried {
             "restapi.certfile" => {
                 // Without a file of its own, the key is in the certificate's.
                 set(&mut self.agent, "http.tls.key", value);
-                self.note(Fate::Warning, key, "the port also answers without TLS");
+                self.note(Fate::Warning, key, "the HTTP port also works without TLS");
                 (&mut self.agent, "http.tls.cert", value.into())
             }
             "restapi.keyfile" => (&mut self.agent, "http.tls.key", value.into()),
@@ -298,10 +309,13 @@ impl Carried {
             "clonefrom" => ("clone_source", flag(value)?.into()),
             "sync_priority" if number(value)? <= 0 => ("never_sync", true.into()),
             "sync_priority" => {
-                return Ok(Taken::Not(Fate::Needless, "the sync set is a quorum".to_owned()));
+                return Ok(Taken::Not(Fate::Needless, "Regent uses quorum commit".to_owned()));
             }
             "region" | "zone" | "host" => {
-                return Ok(Taken::Not(Fate::Needless, "the list of hosts has it".to_owned()));
+                return Ok(Taken::Not(
+                    Fate::Needless,
+                    "taken from the host list instead".to_owned(),
+                ));
             }
             _ => {
                 set(&mut self.agent, &format!("http.tags.{}", name.replace('.', "_")), value);
@@ -328,8 +342,8 @@ impl Carried {
                 ("postgres.socket_dir", value.split(',').next().unwrap_or_default().into())
             }
             "ssl" | "ssl_cert_file" | "ssl_key_file" => {
-                let why =
-                    "PostgreSQL gets the agent's certificate, unless [postgres.tls] names yours";
+                let why = "PostgreSQL uses the agent's certificate, unless you set your own in \
+                     [postgres.tls]";
                 return Ok(Taken::Not(Fate::Warning, why.to_owned()));
             }
             "synchronous_commit"
@@ -373,6 +387,6 @@ impl Taken {
     }
 
     fn unknown() -> Self {
-        Self::Not(Fate::Unsupported, "Regent has no such key".to_owned())
+        Self::Not(Fate::Unsupported, "Regent has no equivalent setting".to_owned())
     }
 }

@@ -50,7 +50,7 @@ pub struct Import {
 }
 
 fn refused(why: String) -> CliError {
-    CliError::usage("cannot import the files of Patroni").because(why)
+    CliError::usage("cannot import the Patroni configuration").because(why)
 }
 
 impl Files {
@@ -64,7 +64,8 @@ impl Files {
                 files.locals.push((path.clone(), keys));
             } else if files.dynamic.replace(keys).is_some() {
                 return Err(refused(format!(
-                    "{} is a second file without `scope`",
+                    "{} is a second file without `scope`; only one file can be the output of \
+                     `patronictl show-config`",
                     path.display()
                 )));
             }
@@ -81,7 +82,8 @@ impl Files {
             [] => Ok(None),
             [one] => Ok(Some(one)),
             _ => Err(refused(format!(
-                "{key} differs between the files; name the value by its option"
+                "{key} differs between the files; choose the value with --service (for scope) \
+                 or --data-dir"
             ))),
         }
     }
@@ -95,7 +97,7 @@ impl Files {
         let port = ports.pop_first();
         if !ports.is_empty() {
             return Err(refused(
-                "the hosts listen on different ports; name one by --port".to_owned(),
+                "the hosts listen on different ports; choose one with --port".to_owned(),
             ));
         }
         Ok(port)
@@ -142,7 +144,7 @@ impl Files {
             self.locals.iter().find(|it| !hosts.iter().any(|host| is_of(&it.1, host)))
         {
             return Err(refused(format!(
-                "{}: no host has its name or its connect_address",
+                "{} matches no listed host, neither by `name` nor by `connect_address`",
                 path.display()
             )));
         }
@@ -152,17 +154,21 @@ impl Files {
             let (keys, ignored) = self.in_force(own);
             let mut one = Carried::of(&keys, spec, host.ip).map_err(refused)?;
             for key in ignored {
-                one.note(Fate::Needless, &key, "Patroni ignores it in the file of a host");
+                one.note(Fate::Needless, &key, "Patroni ignores this key in a host's local file");
             }
             if own.is_none() {
                 one.note(
                     Fate::Warning,
                     "tags",
-                    &format!("{} has no file, so its tags are unknown", host.name),
+                    &format!(
+                        "no Patroni file was given for {}, so its tags are unknown",
+                        host.name
+                    ),
                 );
             }
             if self.dynamic.is_none() {
-                let why = "it may be out of date: add the output of `patronictl show-config`";
+                let why = "these settings may be out of date; also pass the output of `patronictl \
+                     show-config`";
                 one.note(Fate::Warning, "bootstrap.dcs", why);
             }
             all.push(one);
@@ -221,11 +227,11 @@ impl Import {
     /// Each key with its fate, the warnings last.
     pub fn report(&self) -> String {
         let mut table =
-            crate::render::table::Table::new(["key of Patroni", "is", "in Regent"]).fitted();
+            crate::render::table::Table::new(["Patroni key", "result", "in Regent"]).fitted();
         for Note { fate, key, text } in &self.notes {
             let fate = match fate {
                 Fate::Carried => "carried over",
-                Fate::Needless => "needless",
+                Fate::Needless => "not needed",
                 Fate::Unsupported => "UNSUPPORTED",
                 Fate::Warning => "WARNING",
             };

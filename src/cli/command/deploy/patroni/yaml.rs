@@ -39,7 +39,7 @@ pub fn read(text: &str) -> Result<Keys, String> {
                 let value = anchors.get(&anchor).cloned().unwrap_or_default();
                 aliased_bytes += value.to_string().len();
                 if aliased_bytes > MAX_ALIASED_BYTES {
-                    return Err(wrong("the aliases repeat too much"));
+                    return Err(wrong("the YAML aliases expand to more than 1 MiB"));
                 }
                 (0, value)
             }
@@ -48,7 +48,7 @@ pub fn read(text: &str) -> Result<Keys, String> {
             }
             Event::MappingEnd => {
                 let (anchor, items) = open.pop().unwrap_or_default();
-                let unfilled = "a key is no text; render a template before you import it";
+                let unfilled = "a key is not a string; render a template before you import it";
                 (anchor, table(&items).ok_or_else(|| wrong(unfilled))?.into())
             }
             _ => continue,
@@ -62,8 +62,8 @@ pub fn read(text: &str) -> Result<Keys, String> {
     match &Vec::from_iter(documents)[..] {
         [document @ Value::Object(_)] => flatten("", document, &mut keys),
         [] => return Err("it is empty".to_owned()),
-        [_] => return Err("it has no keys".to_owned()),
-        _ => return Err("it has several documents".to_owned()),
+        [_] => return Err("the file is not a YAML mapping of keys to values".to_owned()),
+        _ => return Err("the file contains more than one YAML document".to_owned()),
     }
     Ok(keys)
 }
