@@ -117,7 +117,7 @@ pub trait Sink: Send + Sync + 'static {
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ConsensusError {
     /// This node does not lead; `leader` is where to go, if known.
-    #[error("this node is not the leader")]
+    #[error("this coordinator is not the leader")]
     NotLeader {
         /// The leader, as far as this node knows.
         leader: Option<(NodeId, Member)>,

@@ -72,14 +72,17 @@ async fn disk(inner: &Inner, memory: &mut Memory) {
     }
     if !memory.had_problem {
         memory.had_problem = true;
-        tracing::error!("cannot write the Raft log; this node acknowledges no entry: {problem}");
+        tracing::error!(
+            "cannot write the Raft log, so this coordinator cannot acknowledge new entries: \
+             {problem}"
+        );
     }
     let leads = inner.raft.server_metrics().borrow_watched().state.is_leader();
     let successor = inner.best_successor().filter(|_| leads);
     if let Some(to) = successor {
-        tracing::warn!(%to, "this leader cannot write its Raft log; handing leadership over");
+        tracing::warn!(%to, "the leader cannot write its Raft log; transferring leadership");
         if let Err(error) = inner.raft.trigger().transfer_leader(to.0).await {
-            tracing::warn!("leadership was not handed over: {error}");
+            tracing::warn!("could not transfer leadership: {error}");
         }
     }
 }

@@ -119,7 +119,7 @@ pub enum StartError {
     #[error("snapshot: {0}")]
     Snapshot(String),
     /// The consensus engine refused what it found (log, vote and snapshot do not fit together).
-    #[error("consensus: {0}")]
+    #[error("Raft: {0}")]
     Engine(String),
 }
 

@@ -132,7 +132,7 @@ pub(crate) fn open_log(
     if recovered.has_cut_a_write() {
         tracing::warn!(
             bytes = recovered.cut_bytes,
-            "the Raft log ended in an unfinished write; discarded that write"
+            "discarded an incomplete write at the end of the Raft log"
         );
     }
     let writer = match config.mode {
@@ -360,7 +360,9 @@ impl Consensus {
         let reached = applied.wait_for(|at| *at >= revision);
         match tokio::time::timeout(deadline, reached).await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) => Err(ConsensusError::Stopped("applying has ended".into())),
+            Ok(Err(_)) => Err(ConsensusError::Stopped(
+                "the task that applies Raft log entries has stopped".into(),
+            )),
             Err(_) => Err(ConsensusError::Unknown),
         }
     }

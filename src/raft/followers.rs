@@ -82,8 +82,9 @@ impl Followers {
         }
         let upto = page.acknowledged.map_or(0, |last| last.index());
         let what = format!(
-            "node {id} lost entries that it had acknowledged (up to index {upto}): its disk lies or \
-             went back in time. It is not counted; remove it and add an empty one under a new node id"
+            "coordinator {id} lost Raft log entries that it had acknowledged (up to index \
+             {upto}): its disk ignores fsync or was restored from an older copy. It no longer \
+             counts toward the quorum; remove it and add an empty one under a new coordinator id"
         );
         if book.reports.insert(id, what.clone()).is_none() {
             tracing::error!(node = %id, "{what}");
@@ -95,7 +96,9 @@ impl Followers {
     pub fn check(&self, id: NodeId, vote: &Vote) -> Result<(), String> {
         let mut book = self.0.lock();
         match book.page(id, vote) {
-            Some(page) if page.lost => Err(format!("node {id} lost entries that it acknowledged")),
+            Some(page) if page.lost => {
+                Err(format!("coordinator {id} lost Raft log entries that it had acknowledged"))
+            }
             _ => Ok(()),
         }
     }

@@ -45,7 +45,9 @@ pub(crate) fn decode<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> io::Resul
     let bad = |why: String| io::Error::new(io::ErrorKind::InvalidData, format!("{what}: {why}"));
     match bytes.split_first() {
         Some((&FORMAT, body)) => postcard::from_bytes(body).map_err(|e| bad(e.to_string())),
-        Some((format, _)) => Err(bad(format!("format {format}, this version reads {FORMAT}"))),
+        Some((format, _)) => {
+            Err(bad(format!("it has format {format}, but this release reads format {FORMAT}")))
+        }
         None => Err(bad("it is empty".into())),
     }
 }
@@ -174,8 +176,9 @@ impl LogStore {
             let index =
                 |id: Option<LogId>| id.map_or("nothing".into(), |id| id.index().to_string());
             let text = format!(
-                "entries up to {} were removed from the log, but the newest intact snapshot covers \
-                 {}: remove this node from the cluster and add it again empty under a new node id",
+                "entries up to {} were removed from the Raft log, but the newest intact snapshot \
+                 covers only {}: remove this coordinator from the cluster, and add it again with \
+                 an empty data directory under a new coordinator id",
                 index(purged),
                 index(snapshot)
             );
@@ -254,7 +257,7 @@ impl LogStore {
             // The receiver is gone only when the node stops.
             let _ = done.send(result);
         });
-        flushed.await.map_err(|_| io::Error::other("the log has been closed"))?
+        flushed.await.map_err(|_| io::Error::other("the Raft log has been closed"))?
     }
 }
 
@@ -352,7 +355,7 @@ impl RaftLogStorage<Types> for LogStore {
                 // An empty log may begin anywhere; openraft has checked what comes before it.
                 let due = log.last().map_or(index, |id| id.index() + 1);
                 if index != due {
-                    let text = format!("entry {index} where {due} was due");
+                    let text = format!("found entry {index} where entry {due} was expected");
                     return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
                 }
                 let bytes = encode(&entry);

@@ -82,7 +82,7 @@ impl Shared {
                 Rt::spawn_blocking(move || shared.snapshots.lock().save(&meta, &data)).await?;
             match saved {
                 Err(error) if is_exhausted(&error) => {
-                    *self.problem.lock() = format!("no snapshot can be saved: {error}");
+                    *self.problem.lock() = format!("cannot save a Raft snapshot: {error}");
                     Rt::sleep(RETRY_PAUSE).await;
                 }
                 done => {

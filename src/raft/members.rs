@@ -56,13 +56,13 @@ impl Consensus {
         match self.inner.raft.initialize(members).await {
             Ok(()) => Ok(()),
             Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {
-                refuse("this node is part of a cluster already".into())
+                refuse("this coordinator is already part of a cluster".into())
             }
             Err(RaftError::APIError(InitializeError::NotInMembers(_))) => {
-                refuse("the first members must include this node".into())
+                refuse("the initial coordinators must include this coordinator".into())
             }
             Err(RaftError::APIError(InitializeError::InvalidMembership(why))) => {
-                refuse(format!("the first members are not valid: {why}"))
+                refuse(format!("the list of initial coordinators is not valid: {why}"))
             }
             Err(RaftError::Fatal(e)) => Err(stopped(e)),
         }

@@ -212,7 +212,9 @@ fn watched(
                         (Ok(answer), Some((_, sent))) => {
                             counted(&followers, from, &sent, answer).await
                         }
-                        (Ok(_), None) => Err(unreachable("replication: an answer to no request")),
+                        (Ok(_), None) => Err(unreachable(
+                            "replication: received a reply that matches no request",
+                        )),
                         (Err(error), _) => Err(unreachable(error)),
                     };
                     let state = answer.is_ok().then_some((answers, waiting, followers));
@@ -249,7 +251,9 @@ impl RaftNetworkV2<Types> for Link {
             (AppendEntriesResponse::PartialSuccess(upto), _) => Ok(*upto),
             (AppendEntriesResponse::Conflict, Some(at)) => Err(StreamAppendError::Conflict(at)),
             (AppendEntriesResponse::Conflict, None) => {
-                return Err(unreachable("a conflict about nothing"));
+                return Err(unreachable(
+                    "the peer reported a log conflict for a request without a previous entry",
+                ));
             }
             (AppendEntriesResponse::HigherVote(vote), _) => {
                 Err(StreamAppendError::HigherVote(*vote))
@@ -287,7 +291,9 @@ impl RaftNetworkV2<Types> for Link {
             let input = slot.lock().take();
             return match input {
                 Some(input) => stream_append_sequential(self, input, option),
-                None => Box::pin(async { Err(unreachable("the transport lost the stream")) }),
+                None => {
+                    Box::pin(async { Err(unreachable("the connection for the stream was lost")) })
+                }
             };
         };
         let stall = self.stall;
@@ -295,7 +301,9 @@ impl RaftNetworkV2<Types> for Link {
         Box::pin(async move {
             let answers = tokio::time::timeout(stall, open)
                 .await
-                .map_err(|_| unreachable(format!("replication: no stream within {stall:?}")))?
+                .map_err(|_| {
+                    unreachable(format!("replication: could not open a stream within {stall:?}"))
+                })?
                 .map_err(unreachable)?;
             Ok(watched(answers, waiting, stall, followers, to))
         })
@@ -315,7 +323,9 @@ impl RaftNetworkV2<Types> for Link {
         option: RPCOption,
     ) -> Rpc<VoteResponse<Types>> {
         if !self.elections.may_campaign() {
-            return Err(unreachable("the last elections have failed, so this one gets more time"));
+            return Err(unreachable(
+                "the last Raft elections failed, so the next attempt is delayed",
+            ));
         }
         self.ask_for_vote(RpcKind::PreVote, rpc, option.hard_ttl()).await
     }

@@ -192,7 +192,9 @@ impl Holding {
         let entry = Entry::new(life.at, life.by.clone(), None, &command).encode();
         let begun = self.state.revision().next();
         if let Reply::Rejected(why) = self.state.apply(begun, &entry).reply {
-            return Err(StartError::Engine(format!("the state refuses a new life: {why}")));
+            return Err(StartError::Engine(format!(
+                "cannot start a new cluster generation from this state: {why}"
+            )));
         }
         let end = begun.next();
         self.state.apply_membership(end, &[life.node], &[]);

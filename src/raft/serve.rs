@@ -102,9 +102,9 @@ impl Consensus {
         let state = Rt::spawn_blocking(move || State::decode_snapshot(&source))
             .await
             .map_err(refuse)?
-            .map_err(|e| refuse(format!("the snapshot is not readable: {e}")))?;
+            .map_err(|e| refuse(format!("the Raft snapshot cannot be decoded: {e}")))?;
         if state.revision() != revision_of(meta.last_log_id) {
-            return Err(refuse("the snapshot is not of the revision that its head says"));
+            return Err(refuse("the Raft snapshot's revision does not match its header"));
         }
         let snapshot = Snapshot { meta, snapshot: SnapshotData { bytes, state: Some(state) } };
         let answer = self.inner.raft.install_full_snapshot(vote, snapshot).await.map_err(refuse)?;
@@ -137,7 +137,10 @@ impl Inner {
 
     fn may_vote(&self) -> Result<(), TransportError> {
         if !self.votes_allowed.load(Ordering::Acquire) {
-            return Err(refuse("this node may not vote: it was not admitted"));
+            return Err(refuse(
+                "this coordinator may not vote, because the other coordinators have not accepted \
+                 it",
+            ));
         }
         self.check_storage().map_err(refuse)
     }

@@ -90,18 +90,18 @@ pub(crate) fn encode<T: Serialize>(body: &T) -> Bytes {
 /// Unwraps a body.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TransportError> {
     match bytes.split_first() {
-        None => Err(TransportError("the body is empty".into())),
+        None => Err(TransportError("the Raft message is empty".into())),
         Some((&WIRE_VERSION, body)) => postcard::from_bytes(body)
-            .map_err(|e| TransportError(format!("the body is not readable: {e}"))),
+            .map_err(|e| TransportError(format!("the Raft message cannot be decoded: {e}"))),
         Some((version, _)) => Err(TransportError(format!(
-            "the body has version {version}, this node reads {WIRE_VERSION}: the releases of the two \
-             nodes are no neighbours"
+            "the Raft message has version {version}, but this coordinator reads version \
+             {WIRE_VERSION}: the two coordinators' releases are too far apart"
         ))),
     }
 }
 
 fn broken(what: &str) -> TransportError {
-    TransportError(format!("the body breaks the protocol: {what}"))
+    TransportError(format!("the Raft message violates the protocol: {what}"))
 }
 
 /// Unwraps an append request and checks what openraft takes for granted.
@@ -115,25 +115,25 @@ pub(crate) fn decode_append(bytes: &[u8]) -> Result<AppendEntriesRequest<Types>,
         // An absent predecessor means "the very beginning": index 0.
         let due = before.map_or(Some(0), |b| b.index().checked_add(1));
         if Some(id.index()) != due {
-            return Err(broken("the entries have a hole"));
+            return Err(broken("the entries are not consecutive"));
         }
         if before.is_some_and(|b| b.committed_leader_id() > id.committed_leader_id())
             || id.committed_leader_id() > leader
         {
-            return Err(broken("an entry is of a later leader than what follows it"));
+            return Err(broken("an entry is from a later leader than what follows it"));
         }
         if let openraft::EntryPayload::Membership(members) = &entry.payload {
             let known = members.voter_ids().all(|id| members.get_node(&id).is_some());
             let empty = members.get_joint_config().iter().any(|voters| voters.is_empty());
             if !known || empty || members.get_joint_config().is_empty() {
-                return Err(broken("a membership names voters it does not describe"));
+                return Err(broken("a membership lists voters without describing them"));
             }
         }
         before = Some(id);
     }
     for id in [request.prev_log_id, request.leader_commit].into_iter().flatten() {
         if id.committed_leader_id() > leader || id.index() == u64::MAX {
-            return Err(broken("a log id is beyond its leader"));
+            return Err(broken("a log id is from a later term than its leader"));
         }
     }
     Ok(request)
@@ -156,7 +156,7 @@ pub(crate) fn decode_head(
         return Err(broken("the snapshot covers nothing"));
     };
     if last.committed_leader_id() > vote.leader_id() || last.index() == u64::MAX {
-        return Err(broken("the snapshot is beyond its leader"));
+        return Err(broken("the snapshot is from a later term than its leader"));
     }
     if committed.is_some_and(|c| last > c && last.index() <= c.index()) {
         return Err(broken("the snapshot contradicts what is committed here"));

@@ -32,7 +32,8 @@ impl Cursor {
             Record::TruncateAfter { index } => {
                 if self.purged.is_some() && *index < self.purged {
                     return Err(format!(
-                        "a truncation after {} would cut entries that were purged up to {}",
+                        "truncating after {} would affect entries that were already purged (up to \
+                         {})",
                         index_text(*index),
                         index_text(self.purged)
                     ));

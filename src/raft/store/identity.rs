@@ -50,7 +50,7 @@ impl Identity {
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// The directory belongs to another node or another cluster.
-    #[error("{path} belongs to {found}, but this node is configured as {expected}")]
+    #[error("{path} belongs to {found}, but this coordinator is configured as {expected}")]
     Foreign {
         /// The identity file.
         path: PathBuf,
@@ -85,8 +85,9 @@ pub const NAME: &str = "identity";
 const TITLE: &str = "regent node identity 1";
 
 /// What to do with a disk that cannot be trusted.
-const START_OVER: &str = "Keep the directory for analysis, remove the node from the cluster, and add \
-                          it again empty under a new node id";
+const START_OVER: &str = "Keep the directory for analysis, remove the coordinator from the \
+                          cluster, and add it again with an empty data directory under a new \
+                          coordinator id";
 
 /// Reads the identity in the data directory `dir` and counts this start. Makes one with
 /// `fresh_disk` if the directory is new. `log` is where the log and the snapshots lie.
@@ -115,9 +116,9 @@ pub fn open_identity(
             return Err(corrupt(
                 &dir.join(NAME),
                 format!(
-                    "the file is missing, but {} holds a log or a snapshot: whose data this is \
-                     cannot be told. Bring the file back, or start with an empty directory under a \
-                     new node id",
+                    "the file is missing, but {} contains a Raft log or snapshot, so the owner of \
+                     this data is unknown. Restore the file, or start with an empty directory \
+                     under a new coordinator id",
                     log.display()
                 ),
             ));
@@ -129,8 +130,9 @@ pub fn open_identity(
         return Err(corrupt(
             log,
             format!(
-                "the log is missing, but this node had one, and its votes with it. Put it back if \
-                 it was moved, mount its file system if that is missing. Otherwise: {START_OVER}"
+                "the Raft log is missing, although this coordinator had one, which also recorded \
+                 its votes. If it was moved, put it back; if its file system is not mounted, \
+                 mount it. Otherwise: {START_OVER}"
             ),
         ));
     }
@@ -174,8 +176,8 @@ pub fn belongs(
     }
     Err(IdentityError::Foreign {
         path: path.to_path_buf(),
-        found: format!("node {} of cluster {:?}", identity.node.0, identity.cluster),
-        expected: format!("node {} of cluster {cluster:?}", node.0),
+        found: format!("coordinator {} of cluster {:?}", identity.node.0, identity.cluster),
+        expected: format!("coordinator {} of cluster {cluster:?}", node.0),
     })
 }
 
@@ -251,14 +253,14 @@ fn encode(identity: &Identity) -> String {
 }
 
 fn decode(bytes: &[u8]) -> Result<Identity, String> {
-    let text = std::str::from_utf8(bytes).map_err(|_| "this is not text".to_string())?;
+    let text = std::str::from_utf8(bytes).map_err(|_| "it is not a text file".to_string())?;
     let (body, crc) = text.split_once("crc32c ").ok_or("the checksum is missing")?;
     if crc.trim_end() != format!("{:08x}", crc32c::crc32c(body.as_bytes())) {
         return Err("the checksum is wrong".to_string());
     }
     let mut lines = body.lines();
     if lines.next() != Some(TITLE) {
-        return Err("written by a version that this one does not know".to_string());
+        return Err("it was written by a release that this one does not support".to_string());
     }
     let mut field = |name: &str| -> Result<String, String> {
         lines
@@ -275,13 +277,15 @@ fn decode(bytes: &[u8]) -> Result<Identity, String> {
     let disk = u64::from_str_radix(&field("disk")?, 16)
         .ok()
         .filter(|disk| *disk != 0)
-        .ok_or("the disk id is not a number in hex")?;
+        .ok_or("the disk id is not a hexadecimal number")?;
     let boots = number("boots", &field("boots")?)?;
     let log = match field("log")?.as_str() {
         "none" => LogState::None,
         "making" => LogState::Making,
         "made" => LogState::Made,
-        other => return Err(format!("log is not none, making or made: {other:?}")),
+        other => {
+            return Err(format!("the line \"log\" must be none, making or made, but is {other:?}"));
+        }
     };
     Ok(Identity { cluster, node, disk, boots, log })
 }

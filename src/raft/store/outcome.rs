@@ -53,9 +53,9 @@ impl Recovered {
 pub enum OpenError {
     /// Acknowledged records are damaged or missing.
     #[error(
-        "the log is corrupt: {file} at byte {offset}: {what}. This node must not vote with it. \
-         Keep the directory for analysis, remove the node from the cluster, and add it again \
-         empty under a new node id"
+        "the Raft log is corrupt: {file} at byte {offset}: {what}. This coordinator must not vote \
+         with it. Keep the directory for analysis, remove the coordinator from the cluster, and \
+         add it again with an empty data directory under a new coordinator id"
     )]
     Corrupt {
         /// The damaged file.
@@ -66,7 +66,10 @@ pub enum OpenError {
         what: String,
     },
     /// Written by a version that this one does not know.
-    #[error("{file} has log format {found}, this version reads up to {known}: upgrade it first")]
+    #[error(
+        "{file} has Raft log format {found}, but this release reads only formats up to {known}: \
+         upgrade Regent first"
+    )]
     Version {
         /// The file.
         file: PathBuf,
@@ -77,10 +80,10 @@ pub enum OpenError {
     },
     /// There is no log where one must be. Making an empty one would forget how this node voted.
     #[error(
-        "there is no log in {dir}, but this node had one, and its votes with it. If its file system \
-         is not mounted, or it was moved, bring it back and start again. If it is lost: keep the \
-         directory for analysis, remove the node from the cluster, and add it again empty under a \
-         new node id"
+        "there is no log in {dir}, although this coordinator had a Raft log, which also recorded \
+         its votes. If its file system is not mounted, or it was moved, bring it back and start \
+         again. If it is lost: keep the directory for analysis, remove the coordinator from the \
+         cluster, and add it again with an empty data directory under a new coordinator id"
     )]
     Missing {
         /// Where it should be.
@@ -109,12 +112,12 @@ pub enum OpenError {
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum WalError {
     /// No space. Nothing of the append is durable or visible; the same append may be tried again.
-    #[error("no space left for the log: {0}")]
+    #[error("no disk space left for the Raft log: {0}")]
     Full(String),
     /// The caller broke the order of entries (a hole, or an index twice). Nothing was written.
-    #[error("refused by the log: {0}")]
+    #[error("the Raft log rejected the write: {0}")]
     Invalid(String),
     /// The disk failed. What is durable is unknown; the log refuses everything from now on.
-    #[error("the log has failed: {0}")]
+    #[error("the Raft log has failed: {0}")]
     Fatal(String),
 }

@@ -107,7 +107,7 @@ pub(super) fn decode_records(
     let mut at = 0usize;
     for _ in 0..count {
         let Some(head) = body.get(at..at + RECORD_HEADER_BYTES) else {
-            return Err("a record's head reaches beyond its group".to_string());
+            return Err("a record's header extends past the end of its write batch".to_string());
         };
         let length = u32_at(head, 0) as usize;
         let index = u64_at(head, 8);
@@ -117,7 +117,7 @@ pub(super) fn decode_records(
         let start = at + RECORD_HEADER_BYTES;
         let end = start.saturating_add(length);
         if end > body.len() {
-            return Err("a record's length reaches beyond its group".to_string());
+            return Err("a record extends past the end of its write batch".to_string());
         }
         let bytes = || body.slice(start..end);
         let stored = match head[4] {
@@ -129,7 +129,7 @@ pub(super) fn decode_records(
             PURGE => Stored::Record(Record::Purge { index, bytes: bytes() }),
             POSITION => Stored::Position(Some(index)),
             POSITION_EMPTY => Stored::Position(None),
-            kind => return Err(format!("unknown kind of record {kind}")),
+            kind => return Err(format!("unknown record type {kind}")),
         };
         each(stored)?;
         at = end;

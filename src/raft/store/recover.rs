@@ -237,7 +237,7 @@ impl OpenSegment {
             return Err(OpenError::Corrupt {
                 file: path,
                 offset: reader.file_bytes,
-                what: format!("the file was cut, it had {} bytes", header.bytes),
+                what: format!("the file is truncated; it had {} bytes", header.bytes),
             });
         }
         if header.number != number {
@@ -255,7 +255,7 @@ impl OpenSegment {
             return Err(self.corrupt(
                 24,
                 format!(
-                    "the segment begins with group {}, expected {expected}",
+                    "the segment starts with write batch {}, but {expected} was expected",
                     self.header.first_group
                 ),
             ));
@@ -284,16 +284,16 @@ impl OpenSegment {
                         return Err(self.corrupt(
                             position,
                             format!(
-                                "group {group} is missing; the next segment begins with group \
-                                 {until}, so it was acknowledged"
+                                "write batch {group} is missing, although it was acknowledged \
+                                 (the next segment starts with batch {until})"
                             ),
                         ));
                     }
                     if group == self.header.first_group {
                         return Err(self.corrupt(
                             position,
-                            "the first group is missing; a segment gets its name only when its \
-                             first group is synced"
+                            "the first write batch is missing, although it was synced before the \
+                             segment got its file name"
                                 .to_string(),
                         ));
                     }
@@ -324,14 +324,17 @@ impl OpenSegment {
             HeadState::Intact(head) => head,
             HeadState::Absent | HeadState::Partial => return Ok(None),
             HeadState::Damaged => {
-                return Err(self
-                    .corrupt(at, format!("the head of group {group} was written and is damaged")));
+                return Err(self.corrupt(
+                    at,
+                    format!("the header of write batch {group} was written and is damaged"),
+                ));
             }
         };
         if head.group != group {
-            return Err(
-                self.corrupt(at, format!("found group {}, expected group {group}", head.group))
-            );
+            return Err(self.corrupt(
+                at,
+                format!("found write batch {}, but batch {group} was expected", head.group),
+            ));
         }
         match head.kind {
             Kind::Group => {}
@@ -341,7 +344,8 @@ impl OpenSegment {
                 return Err(self.corrupt(
                     at,
                     format!(
-                        "the log continues in {next} with group {group}, and that file is gone"
+                        "the log continues in {next} with write batch {group}, but that file is \
+                         gone"
                     ),
                 ));
             }
@@ -351,7 +355,9 @@ impl OpenSegment {
         if end > self.reader.file_bytes {
             return Err(self.corrupt(
                 at,
-                format!("group {group} reaches beyond the end of the file: the file was cut"),
+                format!(
+                    "write batch {group} extends past the end of the file: the file is truncated"
+                ),
             ));
         }
         let body = self.get(start, u64::from(head.body_bytes))?;
@@ -364,15 +370,15 @@ impl OpenSegment {
                 return Err(self.corrupt(
                     at,
                     format!(
-                        "group {group} ({} records) was written completely and its checksum is \
-                         wrong",
+                        "write batch {group} ({} records) was written completely, but its \
+                         checksum is wrong",
                         head.records
                     ),
                 ));
             }
         }
         record::decode_records(&body, head.records, |stored| replay.step(stored))
-            .map_err(|what| self.corrupt(at, format!("group {group}: {what}")))?;
+            .map_err(|what| self.corrupt(at, format!("write batch {group}: {what}")))?;
         Ok(Some(end))
     }
 
@@ -406,8 +412,8 @@ impl OpenSegment {
                     return Err(self.corrupt(
                         from,
                         format!(
-                            "group {group} is broken, but group {} at byte {offset} was begun \
-                             after it: it was acknowledged",
+                            "write batch {group} is damaged, although it was acknowledged (batch \
+                             {} at byte {offset} was started after it)",
                             head.group
                         ),
                     ));

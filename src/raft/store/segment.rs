@@ -72,7 +72,7 @@ impl SegmentHeader {
             return Err(HeaderFault::Damaged("the file is shorter than its header"));
         }
         if &bytes[0..8] != MAGIC {
-            return Err(HeaderFault::Damaged("this is not a segment of the log"));
+            return Err(HeaderFault::Damaged("this is not a Raft log segment"));
         }
         if u32_at(bytes, 48) != crc32c::crc32c(&bytes[..48]) {
             return Err(HeaderFault::Damaged("the header's checksum is wrong"));

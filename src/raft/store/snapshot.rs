@@ -90,7 +90,11 @@ impl SnapshotDir {
         self.vfs.sync_dir(&self.dir)?;
         // The new one is saved; an old one that stays takes space, and is tried again next time.
         if let Err(error) = self.remove_old() {
-            tracing::warn!(%error, dir = %self.dir.display(), "an old snapshot was not removed");
+            tracing::warn!(
+                %error,
+                dir = %self.dir.display(),
+                "could not remove an old Raft snapshot"
+            );
         }
         Ok(())
     }
@@ -123,8 +127,8 @@ impl SnapshotDir {
                 Ok(snapshot) => loaded.newest = Some(snapshot),
                 Err(Fault::Newer(format)) => {
                     let text = format!(
-                        "{} has snapshot format {format}, this version reads up to {FORMAT}: \
-                         install the newer release. The file stays as it is",
+                        "{} has snapshot format {format}, but this release reads only formats up \
+                         to {FORMAT}: install the newer release. The file was not changed",
                         path.display()
                     );
                     return Err(io::Error::new(io::ErrorKind::Unsupported, text));
@@ -132,7 +136,8 @@ impl SnapshotDir {
                 Err(Fault::Damaged(what)) => {
                     self.damaged.insert(number);
                     loaded.refused.push(format!(
-                        "{}: {what}; an older snapshot is used if the log still continues it",
+                        "{}: {what}; an older snapshot is used instead if the Raft log still has \
+                         all entries after it",
                         path.display()
                     ));
                 }
@@ -202,7 +207,7 @@ fn number_of(name: &str) -> Option<u64> {
 
 fn encode_head(meta: &[u8], data: &[u8]) -> io::Result<Vec<u8>> {
     let meta_bytes = u32::try_from(meta.len())
-        .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "the meta data is too large"))?;
+        .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "the metadata is too large"))?;
     let mut head = Vec::with_capacity(HEADER_BYTES);
     head.extend_from_slice(MAGIC);
     head.extend_from_slice(&FORMAT.to_le_bytes());
@@ -235,7 +240,7 @@ fn decode(bytes: &Bytes) -> Result<StoredSnapshot, Fault> {
     match u32_at(bytes, 8) {
         FORMAT => {}
         newer if newer > FORMAT => return Err(Fault::Newer(newer)),
-        other => return damaged(&format!("there never was a format {other}")),
+        other => return damaged(&format!("unknown snapshot format {other}")),
     }
     let meta_end = HEADER_BYTES.saturating_add(u32_at(bytes, 12) as usize);
     let data_bytes = usize::try_from(u64_at(bytes, 16)).unwrap_or(usize::MAX);

@@ -51,7 +51,7 @@ fn attempt<T>(most: u32, open: impl Fn() -> io::Result<T>) -> io::Result<T> {
                 if attempt % PER_WARNING == 0 {
                     tracing::warn!(
                         %error,
-                        "no file descriptor is free; the Raft log waits for one"
+                        "out of file descriptors; Raft log writes wait until one is free"
                     );
                 }
                 // Another thread may be faster at taking what this one gave back.

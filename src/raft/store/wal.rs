@@ -174,7 +174,7 @@ impl Wal {
                 found.unsealed
             {
                 seal(&mut *file, salt, capacity, position, next_group)
-                    .map_err(|e| cannot("close the segment before", &found.path, e))?;
+                    .map_err(|e| cannot("close the previous segment", &found.path, e))?;
             }
             wal.wipe_tail().map_err(|e| cannot("write", &found.path, e))?;
             wal.vfs.sync_dir(&wal.dir).map_err(|e| cannot("sync", &wal.dir, e))?;
@@ -212,7 +212,7 @@ impl Wal {
             return Err(WalError::Fatal(failed.clone()));
         }
         if self.pending.is_some() {
-            return Err(self.fail("a group was written before the one before it was synced"));
+            return Err(self.fail("a write batch was written before the previous one was synced"));
         }
         let pending = self.plan(records)?;
         if self.dirty_until > self.position {
@@ -224,7 +224,7 @@ impl Wal {
         debug_assert_eq!(self.buffer.len() as u64, pending.bytes);
         if let Err(error) = self.file.write_all_at(&self.buffer, self.position) {
             self.dirty_until = self.position + pending.bytes;
-            return Err(self.judge("write to the log", &error));
+            return Err(self.judge("write to the Raft log", &error));
         }
         self.pending = Some(pending);
         Ok(())
@@ -243,7 +243,7 @@ impl Wal {
             || (leaves_out(Mutant::LogSynced) && !pending.only_votes)
             || (sabotage::is(Sabotage::VoteNotSynced) && pending.only_votes);
         if !skip && let Err(error) = self.file.sync_data() {
-            return Err(self.fail(&format!("cannot sync the log: {error}")));
+            return Err(self.fail(&format!("cannot sync the Raft log: {error}")));
         }
         self.position += pending.bytes;
         self.written += pending.bytes;
@@ -325,7 +325,7 @@ impl Wal {
         }
         if body > frame::MAX_BODY_BYTES || u32::try_from(records.len()).is_err() {
             return Err(WalError::Invalid(format!(
-                "a group of {body} bytes is above the limit of {}",
+                "a write batch of {body} bytes is above the limit of {}",
                 frame::MAX_BODY_BYTES
             )));
         }
@@ -394,20 +394,20 @@ impl Wal {
             Some(ahead) if ahead.bytes >= wanted => Ok(ahead),
             _ => ZeroedFile::create_now(&*self.vfs, &self.dir, wanted),
         };
-        let mut fresh = fresh.map_err(|e| self.judge("make the next segment of the log", &e))?;
+        let mut fresh = fresh.map_err(|e| self.judge("create the next Raft log segment", &e))?;
         let header = SegmentHeader { bytes: fresh.bytes, ..header };
         let head = segment_head(&header, self.cursor.last, &self.state);
         let path = self.dir.join(segment::name(number));
         if let Err(error) = fresh.file.write_all_at(&head, 0) {
             let _ = self.vfs.remove(&fresh.path);
-            return Err(self.judge("write the next segment of the log", &error));
+            return Err(self.judge("write the next Raft log segment", &error));
         }
         if let Err(error) = fresh.file.sync_data() {
             return Err(self.fail(&format!("cannot sync the next segment: {error}")));
         }
         if let Err(error) = self.vfs.rename(&fresh.path, &path) {
             let _ = self.vfs.remove(&fresh.path);
-            return Err(self.judge("name the next segment of the log", &error));
+            return Err(self.judge("rename the next Raft log segment", &error));
         }
         if let Err(error) = sync_dir(&*self.vfs, &self.dir) {
             return Err(self.fail(&format!("cannot sync {}: {error}", self.dir.display())));
@@ -426,7 +426,7 @@ impl Wal {
         // The log goes on in the new file in any case: the old one must not get another group.
         match sealed {
             Err(error) if !is_exhausted(&error) => {
-                return Err(self.fail(&format!("cannot close the segment before: {error}")));
+                return Err(self.fail(&format!("cannot close the previous segment: {error}")));
             }
             // Full, although it was allocated: the next start closes it.
             _ => {}

@@ -179,7 +179,7 @@ impl Writer {
 }
 
 fn closed() -> io::Error {
-    io::Error::other("the log is closed")
+    io::Error::other("the Raft log is closed")
 }
 
 struct Driver {
@@ -305,8 +305,8 @@ impl Driver {
                 }
                 Err(error @ WalError::Full(_)) => {
                     self.set_problem(&format!(
-                        "{error}. Nothing is acknowledged until there is space again; it is tried \
-                         every {} ms",
+                        "{error}. No entries are acknowledged until disk space is available; \
+                         retrying every {} ms",
                         RETRY_PAUSE.as_millis()
                     ));
                     self.overtake(wal, &mut batch);
@@ -382,7 +382,10 @@ impl Driver {
     /// The disk has failed: nothing that waits or comes later is ever acknowledged.
     async fn fail_all(mut self, what: &str) {
         self.set_problem(what);
-        tracing::error!(what, "the Raft log has failed; this node neither votes nor acknowledges");
+        tracing::error!(
+            what,
+            "the Raft log has failed; this coordinator can no longer vote or acknowledge entries"
+        );
         loop {
             while let Some(request) = self.waiting.pop_front() {
                 self.complete(request, Err(io::Error::other(what.to_string())));
@@ -420,7 +423,7 @@ impl Driver {
             if what.is_empty() {
                 tracing::info!("the Raft log accepts writes again");
             } else {
-                tracing::warn!(what, "the Raft log accepts no writes");
+                tracing::warn!(what, "the Raft log cannot be written");
             }
             what.clone_into(&mut problem);
         }

@@ -99,7 +99,7 @@ fn the_refusal_names_file_place_and_what_to_do() {
     let (disk, _) = sample();
     disk.flip_bit(&file(2), 1000, 0);
     let message = open(&disk).err().unwrap().to_string();
-    for part in ["wal-0000000000000002.log", "at byte", "checksum", "under a new node id"] {
+    for part in ["wal-0000000000000002.log", "at byte", "checksum", "under a new coordinator id"] {
         assert!(message.contains(part), "{part:?} is missing in: {message}");
     }
 }

@@ -183,7 +183,7 @@ fn where_a_log_must_be_none_is_made() {
         || Wal::open_as(Arc::new(disk.clone()), dir(), options(), Presence::Required).err();
     let missing = required().expect("there is no log");
     assert!(matches!(missing, OpenError::Missing { .. }), "{missing}");
-    for part in ["/data/log", "mounted", "under a new node id"] {
+    for part in ["/data/log", "mounted", "under a new coordinator id"] {
         assert!(missing.to_string().contains(part), "{part:?} is missing in: {missing}");
     }
     assert!(disk.list(dir()).is_err(), "not even the directory");

@@ -170,7 +170,10 @@ fn a_node_that_had_a_log_and_lost_it_is_refused_and_one_that_never_had_is_not() 
     identity.log = LogState::Made;
     write_identity(&disk, Path::new(DATA), &identity).unwrap();
     let message = boot(&disk, 1).unwrap_err().to_string();
-    assert!(message.contains("the log is missing") && message.contains("new node id"), "{message}");
+    assert!(
+        message.contains("the Raft log is missing") && message.contains("new coordinator id"),
+        "{message}"
+    );
     // Refused starts are not counted: no other node was told of them.
     let read = read_identity(&disk, Path::new(DATA)).unwrap().unwrap();
     assert_eq!(read.boots, 2);
@@ -190,7 +193,7 @@ fn a_lock_a_snapshot_and_half_made_files_do_not_pass_for_a_log() {
     }
     snapshots(&disk).save(b"meta", b"data").unwrap();
     let message = boot(&disk, 1).unwrap_err().to_string();
-    assert!(message.contains("the log is missing") && message.contains("mount"), "{message}");
+    assert!(message.contains("the Raft log is missing") && message.contains("mount"), "{message}");
 }
 
 proptest! {
