@@ -18,16 +18,19 @@ const MAX_LABEL_BYTES: usize = 63;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadName {
     /// It is empty, or has an empty label.
-    #[error("a part of it is empty")]
+    #[error("one of its dot-separated labels is empty")]
     Empty,
     /// A label is longer than DNS allows.
-    #[error("{0:?} has more than 63 bytes")]
+    #[error("the label {0:?} is longer than 63 bytes")]
     LongLabel(String),
     /// A character that does not belong there.
-    #[error("it has {0:?}; allowed are letters, digits, '-', '_' and dots between them")]
+    #[error(
+        "it contains {0:?}; only letters, digits, '-' and '_' are allowed, with dots between \
+         labels"
+    )]
     BadCharacter(char),
     /// The whole is too long.
-    #[error("it has {0} bytes, the most is {MAX_ZONE_BYTES}")]
+    #[error("it is {0} bytes long, and the maximum is {MAX_ZONE_BYTES}")]
     Long(usize),
 }
 
@@ -190,11 +193,16 @@ impl Zone {
     /// Why an instance cannot be found here; `None`: it can be found.
     pub fn leaves_out(&self, service: &str, instance: &str, address: &str) -> Option<&'static str> {
         match crate::records::host(self, address) {
-            None => Some("its address is no name of DNS, or one of this zone"),
+            None => Some(
+                "its address is not a valid DNS name, or is a name inside Regent's own DNS zone",
+            ),
             Some((crate::records::Host::Name(_), _)) => None,
             Some((crate::records::Host::Ip(_), _)) => {
                 let none = self.of_instance(service, instance).is_none();
-                none.then_some("its name is no label of its own, so SRV cannot name it")
+                none.then_some(
+                    "its name cannot be used as a DNS label of its own, so SRV records cannot \
+                     list it",
+                )
             }
         }
     }

@@ -40,7 +40,7 @@ impl Default for ChannelOptions {
 
 /// Not `host:port`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{address:?} is no address; use <host>:<port>")]
+#[error("{address:?} is not a valid address; use <host>:<port>")]
 pub struct BadAddress {
     /// What was given.
     pub address: String,

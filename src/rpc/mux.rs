@@ -135,7 +135,7 @@ impl Mux {
                 Ok(answers) => deliver(answers, &shared).await,
                 Err(status) => status,
             };
-            tracing::debug!(%why, "a stream of calls ended");
+            tracing::debug!(%why, "the shared RPC stream to a coordinator ended");
             shared.end(&why);
         });
         mux
@@ -155,16 +155,16 @@ impl Mux {
             match queued {
                 Ok(()) => told.await.unwrap_or_else(|_| Asked::Lost(ended())),
                 Err(mpsc::error::TrySendError::Closed(_)) => Asked::NotSent(ended()),
-                Err(mpsc::error::TrySendError::Full(_)) => {
-                    Asked::NotSent(Status::unavailable("too many calls wait for the stream"))
-                }
+                Err(mpsc::error::TrySendError::Full(_)) => Asked::NotSent(Status::unavailable(
+                    "too many calls are queued for the shared RPC stream",
+                )),
             }
         }
     }
 }
 
 fn ended() -> Status {
-    Status::unavailable("the stream of calls has ended")
+    Status::unavailable("the shared RPC stream has ended")
 }
 
 /// Hands each answer to its caller; returns why the stream ended.
@@ -227,7 +227,9 @@ impl Outgoing {
         let left = ask.until.saturating_duration_since(Instant::now());
         // The caller has gone, or nothing could be answered in time.
         if tell.is_closed() || left.is_zero() {
-            let _ = tell.send(Asked::NotSent(Status::deadline_exceeded("it waited too long")));
+            let _ = tell.send(Asked::NotSent(Status::deadline_exceeded(
+                "the call waited too long in the queue",
+            )));
             return 0;
         }
         let ttl = left.saturating_sub(ANSWER_EARLIER).max(Duration::from_millis(1));

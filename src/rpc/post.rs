@@ -12,8 +12,8 @@ use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 /// Enough of an answer for the server's reason.
 const MAX_ANSWER_BYTES: u64 = 4_096;
-const NO_HTTP_PROXY: &str =
-    "the proxy variable for this URL names no HTTP proxy; SOCKS is not supported";
+const NO_HTTP_PROXY: &str = "the proxy environment variable for this URL does not specify an HTTP \
+                             proxy; SOCKS is not supported";
 
 /// A request.
 pub struct Post {
@@ -57,7 +57,7 @@ pub fn authorities(ca_file: Option<&Path>) -> Result<Vec<Vec<u8>>, String> {
         _ if !found.certs.is_empty() => Ok(found.certs.iter().map(|it| it.to_vec()).collect()),
         Some(file) => Err(format!("cannot read a PEM certificate from {}", file.display())),
         None => Err(
-            "the system has no certificate authorities; install ca-certificates, or set ca_file"
+            "the system has no trusted CA certificates; install ca-certificates, or set ca_file"
                 .into(),
         ),
     }
@@ -66,9 +66,12 @@ pub fn authorities(ca_file: Option<&Path>) -> Result<Vec<Vec<u8>>, String> {
 /// The TLS library prints only the names of these errors.
 fn explained(error: &str) -> &str {
     let known = [
-        ("UnknownIssuer", "the authority of its certificate is unknown; name it in ca_file"),
-        ("CaUsedAsEndEntity", "it serves an authority's certificate; issue one with CA:FALSE"),
-        ("InvalidContentType", "it does not speak TLS on this port"),
+        ("UnknownIssuer", "its certificate is signed by an unknown CA; add that CA to ca_file"),
+        (
+            "CaUsedAsEndEntity",
+            "it uses a CA certificate as its server certificate; issue one with CA:FALSE",
+        ),
+        ("InvalidContentType", "it does not use TLS on this port"),
     ];
     known.into_iter().find(|(name, _)| error.contains(name)).map_or(error, |(_, text)| text)
 }

@@ -106,7 +106,7 @@ pub fn envoy(nodes: &Nodes<'_>, who: &Who<'_>, listens: &Listens<'_>) -> Result<
 }
 
 fn endpoint(node: &str) -> Result<Value, String> {
-    let bad = || format!("{node:?} is no host:port");
+    let bad = || format!("{node:?} is not a valid host:port");
     let (host, port) = node.rsplit_once(':').ok_or_else(bad)?;
     let port: u16 = port.parse().map_err(|_| bad())?;
     let address = json!({ "address": host.trim_matches(['[', ']']), "port_value": port });

@@ -128,7 +128,7 @@ fn listens(fields: &Fields) -> Result<BTreeMap<Name, SocketAddr>, Unreadable> {
     let path = format!("{METADATA}.services");
     let services = self::fields(&path, services)?;
     if services.len() > MAX_NAMES {
-        let why = format!("{} services, the most is {MAX_NAMES}", services.len());
+        let why = format!("{} services are listed, and the maximum is {MAX_NAMES}", services.len());
         return Err(unreadable(path, why));
     }
     let (mut listens, mut taken) = (BTreeMap::new(), BTreeMap::new());
@@ -145,7 +145,7 @@ fn listens(fields: &Fields) -> Result<BTreeMap<Name, SocketAddr>, Unreadable> {
             let address = self::address(&path, address)?;
             let name = Name { service: service.clone(), side };
             if let Some(other) = taken.insert(address, name.clone()) {
-                return Err(unreadable(path, format!("{other} listens on {address} already")));
+                return Err(unreadable(path, format!("{other} already listens on {address}")));
             }
             listens.insert(name, address);
         }
@@ -174,7 +174,7 @@ fn known(path: &str, fields: &Fields, known: &[&str]) -> Result<(), Unreadable> 
     match fields.keys().filter(|key| !known.contains(&key.as_str())).min() {
         None => Ok(()),
         Some(key) => {
-            let why = format!("unknown field; known are: {}", known.join(", "));
+            let why = format!("unknown field; the valid fields are: {}", known.join(", "));
             Err(unreadable(format!("{path}.{key}"), why))
         }
     }

@@ -180,7 +180,11 @@ impl<S: Source, P: Protocol> Task<S, P> {
 
     async fn told(&mut self, (service, routed): News) -> Result<(), End> {
         let Some(mut routed) = routed else {
-            return Err(Status::unavailable("this node tells no more: ask another one").into());
+            return Err(Status::unavailable(
+                "this coordinator has stopped sending route updates; connect to another \
+                 coordinator",
+            )
+            .into());
         };
         let routes = routed.borrow_and_update().clone();
         self.follow(service.clone(), routed);

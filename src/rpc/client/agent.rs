@@ -49,7 +49,7 @@ impl Client {
 
 /// The stream cannot be written to: it broke, or the node does not read. Connect again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the stream to the node is broken or full")]
+#[error("the stream to the coordinator is closed, or its send queue is full")]
 pub struct StreamBroken;
 
 /// The agent's end of a stream.
@@ -164,7 +164,7 @@ impl AgentSender {
     /// # Errors
     /// [`StreamBroken`].
     pub fn ask(&self, number: u64, ask: Ask) -> Result<(), StreamBroken> {
-        debug_assert!(number != HELLO, "that is the number of the hello");
+        debug_assert!(number != HELLO, "that request number is reserved for the hello message");
         self.send(FromAgent::Ask(number, ask, Some(self.client.next_ask())))
     }
 
@@ -204,7 +204,7 @@ impl AgentReceiver {
         let message = tokio::select! {
             message = self.answers.message() => message,
             why = &mut self.leaves => {
-                let why = why.unwrap_or("the client ends");
+                let why = why.unwrap_or("the client is shutting down");
                 return Err(failed(Status::unavailable(why), &self.endpoint));
             }
         };

@@ -21,7 +21,10 @@ fn in_a_life(
     opened: Response<v1::OpenSessionResponse>,
 ) -> Result<Response<v1::OpenSessionResponse>, Status> {
     if opened.get_ref().stamp.is_none_or(|stamp| stamp.incarnation == 0) {
-        return Err(Status::unavailable("the node names no incarnation: it is behind"));
+        return Err(Status::unavailable(
+            "the coordinator did not report the cluster's generation, because it has not caught \
+             up yet",
+        ));
     }
     Ok(opened)
 }

@@ -76,13 +76,13 @@ impl Client {
 /// Returns why the stream to the node at `at` must end. The next stream goes to a better node.
 pub(super) async fn watch(client: Client, at: usize, service: ServiceName) -> &'static str {
     let nodes = &client.inner.nodes;
-    let Some(node) = nodes.all().get(at).cloned() else { return "the node is not known" };
+    let Some(node) = nodes.all().get(at).cloned() else { return "the coordinator is not known" };
     tokio::select! {
         why = fails(&client, at, &node, &service) => why,
         () = fails_after_rest(&client, &node, &service) => "it does not answer",
         near = finds_nearer(&client, at, &node, &service) => {
             nodes.follow(&near.address);
-            "another node is nearer"
+            "another coordinator is nearer"
         }
     }
 }
@@ -113,7 +113,7 @@ async fn fails(client: &Client, at: usize, node: &Node, service: &ServiceName) -
         if is_long && nodes.renews_elsewhere(at) {
             if !reaches_majority(node, service).await {
                 nodes.go_where_renewed();
-                return "it does not reach a majority of the nodes";
+                return "it cannot reach a majority of the coordinators";
             }
             since = None;
         }

@@ -228,7 +228,7 @@ impl Task {
                 () = tokio::time::sleep_until(wake) => {}
             }
             if self.silent_at.is_some_and(|at| at <= Instant::now()) {
-                self.change_node("it was silent", true);
+                self.change_node("it did not respond", true);
             }
         }
     }
@@ -398,7 +398,7 @@ impl Task {
                 self.late.retain(|slot| slot.id != id);
                 let Some(at) = self.slots.iter().position(|slot| slot.id == id) else { return };
                 let why =
-                    status.map_or_else(|| "it ended the stream".to_owned(), |s| s.to_string());
+                    status.map_or_else(|| "it closed the stream".to_owned(), |s| s.to_string());
                 if at == 0 {
                     self.change_node(&why, false);
                 } else {
@@ -512,7 +512,11 @@ impl Task {
         self.changes = self.changes.saturating_add(1);
         self.stays_until = Instant::now() + HOME_AFTER;
         if !self.slots.is_empty() {
-            tracing::debug!(node = %self.slots[0].address, why, "the keep-alive changes its node");
+            tracing::debug!(
+                node = %self.slots[0].address,
+                why,
+                "moving lease renewals to another coordinator"
+            );
             self.nodes.doubt(&self.slots[0].address);
             let left = self.take_slot(0);
             // The oldest stream to a node has the renewal that is answered first.

@@ -95,10 +95,10 @@ pub enum LeaseError {
     #[error(transparent)]
     Call(#[from] CallError),
     /// The session is over, and everything it held with it: open a new one.
-    #[error("the session is over: {}", void_text(*.0))]
+    #[error("the session has ended: {}", void_text(*.0))]
     SessionOver(VoidReason),
     /// The lease is over.
-    #[error("the lease of {election} under epoch {epoch} is over")]
+    #[error("the lease of {election} under epoch {epoch} has ended")]
     Over {
         /// Which election.
         election: ElectionName,
@@ -106,10 +106,10 @@ pub enum LeaseError {
         epoch: Epoch,
     },
     /// Another campaign or lease of the same session has this election.
-    #[error("this session already campaigns in or leads {0}")]
+    #[error("this session is already a candidate for, or the leader of, {0}")]
     SeatTaken(ElectionName),
     /// Others led for as long as this client wanted to wait.
-    #[error("{election} was not won within {} ms", waited.as_millis())]
+    #[error("did not win the election {election} within {} ms", waited.as_millis())]
     NotWon {
         /// Which election.
         election: ElectionName,
@@ -120,8 +120,8 @@ pub enum LeaseError {
 
 pub(super) fn void_text(reason: VoidReason) -> &'static str {
     match reason {
-        VoidReason::SessionGone => "the cluster says that it is not open",
-        VoidReason::NonceStale => "another start of this client owns it",
+        VoidReason::SessionGone => "the cluster reports that it is no longer open",
+        VoidReason::NonceStale => "another process of this client has taken it over",
         VoidReason::ClockChanged => "this machine's clock changed",
         VoidReason::IncarnationChanged => "the cluster was restored",
         VoidReason::ClockDiffers => "this machine's clock differs from the cluster's",
@@ -378,7 +378,11 @@ impl Drop for Inner {
             let (client, session, nonce) = (self.client.clone(), self.session, self.nonce);
             in_background(async move {
                 if let Err(error) = client.close_session(session, nonce).await {
-                    tracing::debug!(%session, %error, "a dropped session was not closed");
+                    tracing::debug!(
+                        %session,
+                        %error,
+                        "could not close a session that the application dropped"
+                    );
                 }
             });
         }

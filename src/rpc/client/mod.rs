@@ -113,7 +113,7 @@ impl std::fmt::Debug for Client {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
     /// None was given.
-    #[error("no endpoint is given; name at least one node as <host>:<port>")]
+    #[error("no endpoint was given; specify at least one coordinator as <host>:<port>")]
     NoEndpoint,
     /// One of them is no address.
     #[error(transparent)]

@@ -43,7 +43,7 @@ impl Resignation {
             tracing::debug!(
                 election = %self.election,
                 %error,
-                "cannot resign an abandoned candidacy"
+                "cannot withdraw an abandoned candidacy from its election"
             );
             if !error.is_transient() {
                 return;

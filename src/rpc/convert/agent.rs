@@ -189,7 +189,9 @@ pub fn agent_out(message: &FromAgent) -> v1::AgentMessage {
 pub fn agent_in(instance: &InstanceName, message: v1::AgentMessage) -> Result<FromAgent, Invalid> {
     use v1::agent_message::Message as M;
     match message.message {
-        None => Err(Invalid::new("message", "it is not set or not known", "say something")),
+        None => {
+            Err(Invalid::new("message", "it is not set or not known", "set the message's content"))
+        }
         Some(M::Hello(hello)) => {
             let id = request("hello.request", hello.request)?;
             let hello = Hello {
@@ -226,20 +228,25 @@ fn ask_in(instance: &InstanceName, what: Option<v1::ask::What>) -> Result<Ask, I
     use v1::ask::What;
     Ok(match what {
         None => {
-            return Err(Invalid::new("ask.what", "it is not set or not known", "ask something"));
+            return Err(Invalid::new(
+                "ask.what",
+                "it is not set or not known",
+                "set the request's content",
+            ));
         }
         Some(What::Start(start)) => Ask::Start(Box::new(start_in("ask.start", Some(start))?)),
         Some(What::Receipt(receipt)) => {
             let stopped = receipt.stopped.map(stop_in);
             Ask::Receipt(Box::new(receipt_in("ask.receipt", instance, receipt)?), stopped)
         }
-        Some(What::Site(bytes)) => Ask::Site(Box::new(
-            SiteReport::decode(&bytes)
-                .map_err(|_| Invalid::new("ask.site", "it cannot be read", "run a newer node"))?,
-        )),
+        Some(What::Site(bytes)) => {
+            Ask::Site(Box::new(SiteReport::decode(&bytes).map_err(|_| {
+                Invalid::new("ask.site", "it cannot be read", "upgrade the coordinator")
+            })?))
+        }
         Some(What::Cutover(bytes)) => {
             Ask::Cutover(Box::new(CutoverReport::decode(&bytes).map_err(|_| {
-                Invalid::new("ask.cutover", "it cannot be read", "run a newer node")
+                Invalid::new("ask.cutover", "it cannot be read", "upgrade the coordinator")
             })?))
         }
         Some(What::Verify(report)) => {
@@ -372,7 +379,7 @@ pub fn instruction_out(told: &Instruction, node: u64) -> v1::CoordinatorMessage 
 pub fn coordinator_in(message: v1::CoordinatorMessage) -> Result<FromCoordinator, Invalid> {
     use v1::coordinator_message::Message as M;
     match message.message {
-        None => Err(Invalid::new("message", "it is not set or not known", "run a newer agent")),
+        None => Err(Invalid::new("message", "it is not set or not known", "upgrade the agent")),
         Some(M::Answer(answer)) => {
             Ok(FromCoordinator::Answer(answer.number, outcome_in(answer.outcome)?))
         }
@@ -390,7 +397,7 @@ fn outcome_in(outcome: Option<v1::ask_answer::Outcome>) -> Result<Outcome, Inval
     use v1::ask_answer::Outcome as O;
     Ok(match outcome {
         None => {
-            let fix = "run a newer agent";
+            let fix = "upgrade the agent";
             return Err(Invalid::new("answer.outcome", "it is not set or not known", fix));
         }
         Some(O::Accepted(accepted)) => Outcome::Accepted {
@@ -412,7 +419,7 @@ fn outcome_in(outcome: Option<v1::ask_answer::Outcome>) -> Result<Outcome, Inval
 }
 
 fn instruction_in(told: v1::Instruction) -> Result<Instruction, Invalid> {
-    let not_set = |field: &str| Invalid::new(field, "it is not set", "run a newer agent");
+    let not_set = |field: &str| Invalid::new(field, "it is not set", "upgrade the agent");
     let revision = |number: u64| (number > 0).then_some(Revision(number));
     let holder = match told.holder.as_str() {
         "" => None,
@@ -456,7 +463,7 @@ fn instruction_in(told: v1::Instruction) -> Result<Instruction, Invalid> {
                 })
             })
             .transpose()
-            .map_err(|_| Invalid::new("cutover", "it cannot be read", "run a newer agent"))?,
+            .map_err(|_| Invalid::new("cutover", "it cannot be read", "upgrade the agent"))?,
         stream_names: told.stream_names.into_iter().map(named).collect::<Result<_, Invalid>>()?,
         repeat_start: told.repeat_start,
         rest_ms: told.rest_ms,
@@ -477,7 +484,7 @@ fn instruction_in(told: v1::Instruction) -> Result<Instruction, Invalid> {
         differs: Some(told.differs).filter(|it| !it.is_empty()),
         site: site
             .transpose()
-            .map_err(|_| Invalid::new("site", "it cannot be read", "run a newer agent"))?,
+            .map_err(|_| Invalid::new("site", "it cannot be read", "upgrade the agent"))?,
     })
 }
 

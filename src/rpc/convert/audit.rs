@@ -54,7 +54,7 @@ fn covered(text: String, coded: Option<v1::Reason>) -> Reason {
 }
 
 fn hash(field: &str, bytes: &[u8]) -> Result<AuditHash, Invalid> {
-    bytes
-        .try_into()
-        .map_err(|_| Invalid::new(field, format!("it has {} bytes", bytes.len()), "a hash has 32"))
+    bytes.try_into().map_err(|_| {
+        Invalid::new(field, format!("it has {} bytes", bytes.len()), "a hash must have 32 bytes")
+    })
 }

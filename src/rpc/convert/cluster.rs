@@ -43,7 +43,7 @@ pub fn timing_in(timing: v1::Timing) -> Result<Timing, Invalid> {
         ("dial_ms", timing.dial_ms),
     ] {
         if ms > largest {
-            return Err(Invalid::new(field, format!("{ms} is more than a day"), "lower it"));
+            return Err(Invalid::new(field, format!("{ms} ms is more than a day"), "lower it"));
         }
     }
     timing.check().map_err(|e| Invalid::new(e.field, e.problem.to_string(), e.fix.to_string()))?;
@@ -100,10 +100,10 @@ pub fn address(field: &str, address: &str) -> Result<String, Invalid> {
         && host.len() <= 255
         && host.chars().all(|c| c.is_ascii_alphanumeric() || "-._:[]".contains(c));
     if !host_ok {
-        return Err(Invalid::new(field, format!("{host:?} is no host"), fix));
+        return Err(Invalid::new(field, format!("{host:?} is not a valid host"), fix));
     }
     match port.parse::<u16>() {
         Ok(port) if port > 0 => Ok(address.to_owned()),
-        _ => Err(Invalid::new(field, format!("{port:?} is no port"), fix)),
+        _ => Err(Invalid::new(field, format!("{port:?} is not a valid port"), fix)),
     }
 }

@@ -36,7 +36,8 @@ fn name<T>(
     text: &str,
     parse: impl FnOnce(&str) -> Result<T, NameError>,
 ) -> Result<T, Invalid> {
-    parse(text).map_err(|problem| Invalid::new(field, problem.to_string(), "give another name"))
+    parse(text)
+        .map_err(|problem| Invalid::new(field, problem.to_string(), "choose a different name"))
 }
 
 /// A service's name.
@@ -78,11 +79,12 @@ pub fn partition_name(field: &str, text: &str) -> Result<PartitionName, Invalid>
 /// forge lines in a terminal or a log.
 pub fn text(field: &str, text: &str) -> Result<String, Invalid> {
     if text.len() > MAX_TEXT_BYTES {
-        let problem = format!("it has {} bytes, the most is {MAX_TEXT_BYTES}", text.len());
+        let problem =
+            format!("it is {} bytes long, and the maximum is {MAX_TEXT_BYTES}", text.len());
         return Err(Invalid::new(field, problem, "shorten it"));
     }
     if let Some(c) = text.chars().find(|c| c.is_control() && *c != '\n' && *c != '\t') {
-        let problem = format!("it has the control character {c:?}");
+        let problem = format!("it contains the control character {c:?}");
         return Err(Invalid::new(field, problem, "remove it"));
     }
     // These two make a terminal show the rest of the line backwards. They are no error, because an agent's
@@ -96,8 +98,9 @@ pub fn text(field: &str, text: &str) -> Result<String, Invalid> {
 /// [`Invalid`] when it is longer than [`MAX_VALUE_BYTES`].
 pub fn value(field: &str, bytes: &[u8]) -> Result<Vec<u8>, Invalid> {
     if bytes.len() > MAX_VALUE_BYTES {
-        let problem = format!("it has {} bytes, the most is {MAX_VALUE_BYTES}", bytes.len());
-        return Err(Invalid::new(field, problem, "publish an address, not a document"));
+        let problem =
+            format!("it is {} bytes long, and the maximum is {MAX_VALUE_BYTES}", bytes.len());
+        return Err(Invalid::new(field, problem, "publish a short value, such as an address"));
     }
     Ok(bytes.to_vec())
 }
@@ -124,11 +127,16 @@ pub fn locality(field: &str, locality: Option<v1::Locality>) -> Result<Locality,
     for (part, text) in [("region", &region), ("zone", &zone), ("host", &host)] {
         let at = || format!("{field}.{part}");
         if text.len() > MAX_NAME_BYTES {
-            let problem = format!("it has {} bytes, the most is {MAX_NAME_BYTES}", text.len());
+            let problem =
+                format!("it is {} bytes long, and the maximum is {MAX_NAME_BYTES}", text.len());
             return Err(Invalid::new(at(), problem, "shorten it"));
         }
         if let Some(c) = text.chars().find(|c| c.is_control() || *c == '/') {
-            return Err(Invalid::new(at(), format!("it has {c:?}"), "remove it"));
+            return Err(Invalid::new(
+                at(),
+                format!("it contains the character {c:?}"),
+                "remove it",
+            ));
         }
     }
     Ok(Locality { region, zone, host })
@@ -150,7 +158,11 @@ pub fn locality_out(locality: &Locality) -> v1::Locality {
 pub fn epoch(field: &str, epoch: Option<v1::Epoch>) -> Result<Epoch, Invalid> {
     match epoch {
         Some(epoch) => Ok(epoch_in(epoch)),
-        None => Err(Invalid::new(field, "it is not set", "name the epoch you hold")),
+        None => Err(Invalid::new(
+            field,
+            "it is not set",
+            "specify the epoch of the lease that you hold",
+        )),
     }
 }
 
@@ -175,12 +187,12 @@ pub fn expect(field: &str, expect: Option<v1::Expect>) -> Result<Expect, Invalid
         Some(Condition::Absent(true)) => Ok(Expect::Absent),
         Some(Condition::Absent(false)) => Err(Invalid::new(
             format!("{field}.absent"),
-            "false says nothing",
+            "false is not a valid condition",
             "set it to true, or leave the condition out",
         )),
         Some(Condition::Revision(0)) => Err(Invalid::new(
             format!("{field}.revision"),
-            "no row was changed at revision 0",
+            "0 is not a valid revision",
             "use absent for a row that must not exist",
         )),
         Some(Condition::Revision(revision)) => Ok(Expect::Revision(Revision(revision))),
@@ -241,7 +253,7 @@ pub fn watch_from(field: &str, from: Option<v1::WatchFrom>) -> Result<From, Inva
         Some(v1::WatchFrom { incarnation: 0, .. }) => Err(Invalid::new(
             format!("{field}.incarnation"),
             "a revision is given without its incarnation",
-            "give both as the stream's stamps said them",
+            "pass both values as you received them in the stream's stamps",
         )),
         Some(from) => Ok(From::After(
             Incarnation { counter: from.incarnation, id: from.incarnation_id },

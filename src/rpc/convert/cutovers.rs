@@ -22,7 +22,7 @@ pub fn goal_in(
     now: WallMs,
 ) -> Result<(Goal, Depth), Invalid> {
     let goal = match &request.goal {
-        None => return Err(Invalid::new("goal", "it is not set or not known", "name one")),
+        None => return Err(Invalid::new("goal", "it is not set or not known", "specify one")),
         Some(begin::Goal::Restore(it)) => restore_in(service, it, now)?,
         Some(
             begin::Goal::RestoreOn(v1::RestoreOnGoal { restore, .. })
@@ -37,7 +37,7 @@ pub fn goal_in(
     };
     let depth = match request.depth() {
         begin::Depth::Unspecified => {
-            return Err(Invalid::new("depth", "it is not set or not known", "begin with DRY_RUN"));
+            return Err(Invalid::new("depth", "it is not set or not known", "start with DRY_RUN"));
         }
         begin::Depth::DryRun => Depth::DryRun,
         begin::Depth::Rehearsal => Depth::Rehearsal,
@@ -64,7 +64,13 @@ fn restore_in(service: &ServiceName, it: &v1::RestoreGoal, now: WallMs) -> Resul
 /// # Errors
 /// [`Invalid`].
 pub fn history_in(field: &str, text: &str) -> Result<Option<History>, Invalid> {
-    let wrong = |_| Invalid::new(field, "it is no timeline", "write 3, or SYSTEM/3");
+    let wrong = |_| {
+        Invalid::new(
+            field,
+            "it is not a valid timeline",
+            "use a timeline number such as 3, or SYSTEM/3",
+        )
+    };
     (!text.is_empty()).then(|| text.parse().map_err(wrong)).transpose()
 }
 
@@ -82,7 +88,7 @@ pub fn choices_in(
         Some(begin::Goal::RestoreFrom(it)) => {
             let is_delayed = it.restore.as_ref().is_some_and(|it| !it.delayed.is_empty());
             if it.backup.is_empty() || is_delayed {
-                let fix = "name a backup, and no delayed standby";
+                let fix = "specify a backup, and do not combine it with a delayed standby";
                 return Err(Invalid::new("restore_from.backup", "it cannot be used", fix));
             }
             Ok((history_in("restore_from.history", &it.history)?, Some(it.backup.clone())))

@@ -76,7 +76,7 @@ pub fn step_in(step: &v1::DrillStep) -> Result<Step, Invalid> {
             return Err(Invalid::new(
                 "seconds",
                 "it is missing or 0",
-                "say how long the step lasts",
+                "specify how long the step lasts",
             ));
         }
         ("switchover", _) => Step::Switchover {
@@ -277,7 +277,7 @@ pub fn events_in(request: &v1::SimulateRequest) -> Result<Vec<(Event, String)>, 
         return Err(Invalid::new(
             "faults",
             format!("there are {}", events.len()),
-            format!("name 1 to {MAX_SELECTED}"),
+            format!("specify 1 to {MAX_SELECTED}"),
         ));
     }
     Ok(events)

@@ -35,8 +35,8 @@ pub const FENCE_BUDGET_MS: u64 = 250;
 pub fn open_session(request: &v1::OpenSessionRequest) -> Result<Command, Invalid> {
     let ttl_ms = positive("ttl_ms", request.ttl_ms)?;
     if ttl_ms > MAX_TTL_MS {
-        let problem = format!("{ttl_ms} is more than a day");
-        return Err(Invalid::new("ttl_ms", problem, format!("the most is {MAX_TTL_MS}")));
+        let problem = format!("{ttl_ms} ms is more than a day");
+        return Err(Invalid::new("ttl_ms", problem, format!("the maximum is {MAX_TTL_MS}")));
     }
     let renew_interval_ms = match request.renew_interval_ms {
         0 => TtlAsk::default_interval_ms(ttl_ms),
@@ -183,12 +183,12 @@ impl ObserveScope {
             ("", "", false) => Err(Invalid::new(
                 "election",
                 "it is not set",
-                "name an election, give a prefix, or set all",
+                "specify an election or a prefix, or set all",
             )),
             _ => Err(Invalid::new(
                 "election",
                 "more than one of election, prefix and all is set",
-                "set one",
+                "set only one of them",
             )),
         }
     }
@@ -212,8 +212,9 @@ impl ObserveScope {
 pub fn renewals(request: &v1::KeepAliveRequest) -> Result<Vec<FullRenewal>, Invalid> {
     let count = request.renewals.len();
     if count > MAX_RENEWALS_PER_MESSAGE {
-        let problem = format!("it has {count} entries, the most is {MAX_RENEWALS_PER_MESSAGE}");
-        return Err(Invalid::new("renewals", problem, "send more messages"));
+        let problem =
+            format!("it has {count} entries, and the maximum is {MAX_RENEWALS_PER_MESSAGE}");
+        return Err(Invalid::new("renewals", problem, "split them over several messages"));
     }
     let one = |renewal: &v1::Renewal| {
         let report = renewal.report.clone().map(|report| Box::new(report_in(report)));
@@ -415,7 +416,7 @@ fn session(field: &str, id: u64) -> Result<SessionId, Invalid> {
 
 fn nonce(field: &str, nonce: u64) -> Result<Nonce, Invalid> {
     if nonce == 0 {
-        let fix = "draw a random number at each start of the client";
+        let fix = "generate a random number every time the client starts";
         return Err(Invalid::new(field, "it is 0 or not set", fix));
     }
     Ok(Nonce(nonce))

@@ -262,7 +262,7 @@ pub fn observation_in(seen: v1::Observation) -> Result<Observation, Invalid> {
         Ok(R::Rebuilding) => Run::Rebuilding,
         Err(_) => {
             let problem = format!("{} is not known", seen.run);
-            return Err(Invalid::new("run", problem, "run a version that knows it"));
+            return Err(Invalid::new("run", problem, "upgrade to a release that supports it"));
         }
     };
     bounded("senders", seen.senders.len(), MAX_INSTANCES)?;

@@ -82,7 +82,7 @@ impl Page for ListServicesResponse {
 pub fn gets_on<P: Page>(after: &str, page: Response<P>) -> Result<Response<P>, Status> {
     match page.get_ref().end() {
         (true, last) if last.is_none_or(|last| last <= after) => Err(Status::internal(format!(
-            "the node says there are more than {after:?}, but no names"
+            "the coordinator reported more results after {after:?}, but returned none"
         ))),
         _ => Ok(page),
     }

@@ -18,7 +18,11 @@ use crate::pb::v1;
 /// [`Invalid`] names the field.
 pub fn pair_spec_in(spec: v1::PairSpec) -> Result<PairSpec, Invalid> {
     let [first, second] = &spec.sites[..] else {
-        return Err(Invalid::new("spec.sites", "there are not two", "name two services"));
+        return Err(Invalid::new(
+            "spec.sites",
+            "a pair must have exactly two",
+            "specify two services",
+        ));
     };
     let partition = |one: &v1::PartitionSpec| {
         Ok(PartitionSpec {

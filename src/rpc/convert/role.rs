@@ -22,8 +22,8 @@ pub(super) fn epoch_or_none(epoch: Option<v1::Epoch>) -> Epoch {
 /// Refuses a list that is longer than `most`.
 pub(super) fn bounded(field: &str, count: usize, most: usize) -> Result<(), Invalid> {
     if count > most {
-        let problem = format!("it has {count} entries, the most is {most}");
-        return Err(Invalid::new(field, problem, "say less"));
+        let problem = format!("it has {count} entries, and the maximum is {most}");
+        return Err(Invalid::new(field, problem, "send fewer entries"));
     }
     Ok(())
 }
@@ -111,7 +111,7 @@ pub fn directive_in(field: &str, directive: v1::Directive) -> Result<Directive, 
     let DirectiveNumber { epoch, revision } = number_in(directive.number);
     let order = match directive.order {
         None => {
-            let fix = "run a version that knows it";
+            let fix = "upgrade to a release that supports it";
             return Err(Invalid::new(at("order"), "it is not set or not known", fix));
         }
         Some(O::Wait(_)) => Order::Wait,
@@ -119,14 +119,18 @@ pub fn directive_in(field: &str, directive: v1::Directive) -> Result<Directive, 
             Order::Lead { set: set_in(&at("lead.set"), set)? }
         }
         Some(O::Lead(v1::Lead { set: None })) => {
-            return Err(Invalid::new(at("lead.set"), "it is not set", "name the sync set"));
+            return Err(Invalid::new(at("lead.set"), "it is not set", "specify the sync set"));
         }
         Some(O::Follow(v1::Follow { upstream })) => {
             Order::Follow { upstream: instance_name(&at("follow.upstream"), &upstream)? }
         }
         Some(O::Detach(v1::Detach { fence })) => Order::Detach { fence: Revision(fence) },
         Some(O::Fetch(v1::Fetch { upto: None, .. })) => {
-            return Err(Invalid::new(at("fetch.upto"), "it is not set", "say how far to fetch"));
+            return Err(Invalid::new(
+                at("fetch.upto"),
+                "it is not set",
+                "specify the WAL position to fetch up to",
+            ));
         }
         Some(O::Fetch(v1::Fetch { fence, from, upto: Some(upto) })) => Order::Fetch {
             fence: Revision(fence),
@@ -186,7 +190,11 @@ pub fn receipt_in(
     receipt: v1::Receipt,
 ) -> Result<Receipt, Invalid> {
     let proof = proof_in(receipt.proof).ok_or_else(|| {
-        Invalid::new(format!("{field}.proof"), "it is not set or not known", "say what it proves")
+        Invalid::new(
+            format!("{field}.proof"),
+            "it is not set or not known",
+            "specify what it confirms",
+        )
     })?;
     Ok(Receipt {
         instance: instance.clone(),
@@ -242,7 +250,7 @@ pub fn start_out(start: &AgentStart) -> v1::AgentStart {
 /// [`Invalid`] names the field.
 pub fn start_in(field: &str, start: Option<v1::AgentStart>) -> Result<AgentStart, Invalid> {
     let Some(start) = start else {
-        return Err(Invalid::new(field, "it is not set", "say which start of the agent it is"));
+        return Err(Invalid::new(field, "it is not set", "specify the agent's start"));
     };
     let data = start.data.map(data_in);
     Ok(AgentStart {

@@ -140,16 +140,19 @@ pub fn rejected(rejection: &Rejection) -> Status {
     let (field, hint) = match rejection {
         Rejection::Invalid { field, fix, .. } => (field.clone(), fix.to_string()),
         Rejection::TtlTooShort { least_ms, .. } => {
-            ("ttl_ms".to_owned(), format!("ask for at least {least_ms} ms"))
+            ("ttl_ms".to_owned(), format!("request at least {least_ms} ms"))
         }
-        Rejection::Conflict { .. } => (String::new(), "read it again, then decide".to_owned()),
+        Rejection::Conflict { .. } => (
+            String::new(),
+            "read the current state again, and retry if the change still applies".to_owned(),
+        ),
         Rejection::SessionGone { .. } | Rejection::NonceStale { .. } => {
             (String::new(), "open a new session".to_owned())
         }
         Rejection::Quarantined { service, .. } => (
             String::new(),
             format!(
-                "look at `regent services show {service}` and run `regent services unquarantine`"
+                "check `regent services show {service}`, then run `regent services unquarantine`"
             ),
         ),
         // `status` suggests only a command that the open role change accepts.
@@ -181,7 +184,9 @@ fn not_bound(rejection: &Rejection) -> Status {
 /// This node does not lead; `leader` is where to go. UNAVAILABLE.
 pub fn not_leader(leader: Option<Leader>, retry_after: Duration) -> Status {
     let message = match &leader {
-        Some(leader) => format!("this node is not the leader; node {} is", leader.node),
+        Some(leader) => {
+            format!("this coordinator is not the leader; coordinator {} is", leader.node)
+        }
         None => "there is no leader at the moment".to_owned(),
     };
     // With a hint there is nothing to wait for.
@@ -220,7 +225,7 @@ pub fn refused(rule: &str, message: impl Into<String>, hint: impl Into<String>) 
 
 /// A watch cannot go on where it asked: begin with a snapshot. OUT_OF_RANGE.
 pub fn compacted(message: impl Into<String>) -> Status {
-    Refused { hint: "watch from revision 0".to_owned(), ..Refused::of(rule::COMPACTED) }
+    Refused { hint: "restart the watch from revision 0".to_owned(), ..Refused::of(rule::COMPACTED) }
         .into_status(Code::OutOfRange, message)
 }
 

@@ -40,7 +40,7 @@ pub fn spec_in(spec: v1::ServiceSpec) -> Result<ServiceSpec, Invalid> {
     let instances = spec.instances.into_iter().enumerate();
     let partitions = spec.partitions.iter().enumerate();
     let Some(policy) = spec.policy else {
-        return Err(Invalid::new("policy", "it is not set", "give at least mode and ttl"));
+        return Err(Invalid::new("policy", "it is not set", "specify at least mode and ttl"));
     };
     Ok(ServiceSpec {
         name: service_name("name", &spec.name)?,
@@ -116,7 +116,7 @@ pub fn policy_in(policy: &v1::Policy) -> Result<Policy, Invalid> {
         }
     };
     let Some(ttl_ms) = policy.ttl_ms else {
-        return Err(Invalid::new("ttl_ms", "it is not set", "10 s is usual"));
+        return Err(Invalid::new("ttl_ms", "it is not set", "set it; 10 s is a typical value"));
     };
     let mut read = keys_in(policy.clone(), mode)?;
     if mode == Mode::Lease {
@@ -163,7 +163,11 @@ fn keys_in(mut message: v1::Policy, mode: Mode) -> Result<Policy, Invalid> {
             _ => {}
         }
         if value.is_some_and(|value| key.declare(&mut policy, value).is_none()) {
-            return Err(Invalid::new(name, "its value does not fit", "is the client newer?"));
+            return Err(Invalid::new(
+                name,
+                "its value is not valid for this key",
+                "check whether the client is newer than the coordinators",
+            ));
         }
     }
     Ok(policy)
@@ -424,20 +428,24 @@ fn life_in(text: &str) -> Result<Life, Invalid> {
         "unadopted" => Ok(Life::Unadopted),
         "established" => Ok(Life::Established),
         other => {
-            Err(Invalid::new("life", format!("{other:?} is not known"), "update this program"))
+            Err(Invalid::new("life", format!("{other:?} is not known"), "upgrade this program"))
         }
     }
 }
 
 fn known<T, E>(field: &str, value: Result<T, E>, number: i32) -> Result<T, Invalid> {
     value.map_err(|_| {
-        Invalid::new(field, format!("{number} is not known here"), "is the client newer?")
+        Invalid::new(
+            field,
+            format!("the value {number} is not known to this release"),
+            "check whether the client is newer than the coordinators",
+        )
     })
 }
 
 fn bounded(field: &str, count: usize, most: usize) -> Result<(), Invalid> {
     if count > most {
-        let problem = format!("it has {count} entries, the most is {most}");
+        let problem = format!("it has {count} entries, and the maximum is {most}");
         return Err(Invalid::new(field, problem, "split the service"));
     }
     Ok(())

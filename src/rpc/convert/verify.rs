@@ -86,8 +86,9 @@ fn findings_in(it: v1::Findings) -> Result<Findings, Invalid> {
         let aspect = Aspect::ALL.into_iter().find(|aspect| aspect.as_str() == it.aspect);
         Ok(Difference {
             at: text("at", &it.at)?,
-            aspect: aspect
-                .ok_or_else(|| Invalid::new("aspect", "it is not known", "run a newer node"))?,
+            aspect: aspect.ok_or_else(|| {
+                Invalid::new("aspect", "it is not known", "upgrade the coordinator")
+            })?,
             object: text("object", &it.object)?,
             detail: text("detail", &it.detail)?,
         })
@@ -128,7 +129,7 @@ pub(super) fn report_in(report: v1::VerifyReport) -> Result<VerifyReport, Invali
         Some(H::Progress(said)) => Headway::Progress(text("progress", &said)?),
         Some(H::Done(findings)) => Headway::Done(findings_in(findings)?.with_busy_rows_left_out()),
         Some(H::Failed(why)) => Headway::Failed(text("failed", &why)?),
-        None => return Err(Invalid::new("headway", "it is not known", "run a newer node")),
+        None => return Err(Invalid::new("headway", "it is not known", "upgrade the coordinator")),
     };
     let subject = service_name("subject", &report.subject)?;
     Ok(VerifyReport { id: Revision(report.id), subject, headway })

@@ -19,7 +19,7 @@ pub fn time_zone(name: &str) -> Result<jiff::tz::TimeZone, Invalid> {
         Invalid::new(
             "zone",
             format!("there is no time zone {name:?}"),
-            "name one such as Europe/Berlin",
+            "use a name such as Europe/Berlin",
         )
     })
 }
@@ -44,8 +44,8 @@ fn minute(field: &str, given: &str) -> Result<u32, Invalid> {
         Some((hour @ 0..24, minute @ 0..60) | (hour @ 24, minute @ 0)) => Ok(hour * 60 + minute),
         _ => Err(Invalid::new(
             field,
-            format!("{given:?} is no time of day"),
-            "write one such as 03:00",
+            format!("{given:?} is not a valid time of day"),
+            "use a time such as 03:00",
         )),
     }
 }
@@ -96,7 +96,11 @@ pub(super) fn destination_in(to: &str, region: &str) -> Result<Destination, Inva
         ("", "") => Ok(Destination::Near),
         (to, "") => instance_name("to", to).map(Destination::Instance),
         ("", region) => text("to_region", region).map(Destination::Region),
-        _ => Err(Invalid::new("to", "a region is named too", "name one of the two")),
+        _ => Err(Invalid::new(
+            "to",
+            "a target region is also specified",
+            "specify either an instance or a region",
+        )),
     }
 }
 

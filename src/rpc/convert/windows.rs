@@ -46,7 +46,7 @@ pub fn window_in(
         _ => {
             return Err(Invalid::new(
                 "window",
-                "it is not one of once and weekly",
+                "exactly one of once and weekly must be set",
                 "set one of the two",
             ));
         }
@@ -75,7 +75,7 @@ pub fn window_in(
         ("switchover", _) => {
             return Err(Invalid::new(
                 "at",
-                "it is no instant in the future",
+                "it is not a time in the future",
                 "check the date and the time zone",
             ));
         }
@@ -98,8 +98,13 @@ pub fn window_in(
 
 fn schedule_in(spec: v1::WindowSpec, now: WallMs) -> Result<WindowSpec, Invalid> {
     let plan = plan_in(&spec.drill.unwrap_or_default(), now)?;
-    let missing =
-        || Invalid::new("window", "a schedule needs one", "name its days and hours in the plan");
+    let missing = || {
+        Invalid::new(
+            "window",
+            "a drill schedule needs a time window",
+            "specify its days and hours in the drill plan",
+        )
+    };
     let when = plan.window.clone().ok_or_else(missing)?;
     if spec.every_days > MAX_EVERY_DAYS {
         return Err(Invalid::new("every_days", "it is more than a year", "use at most 366"));

@@ -62,14 +62,14 @@ impl Authority {
         let bad =
             |path: &Path, problem: String| PkiError::Content { path: path.to_owned(), problem };
         let der = CertificateDer::from_pem_slice(cert_pem.as_bytes())
-            .map_err(|e| bad(&cert_path, format!("it is no PEM certificate: {e}")))?;
+            .map_err(|e| bad(&cert_path, format!("it is not a PEM certificate: {e}")))?;
         let (_, cert) = X509Certificate::from_der(&der)
-            .map_err(|e| bad(&cert_path, format!("it is no certificate: {e}")))?;
+            .map_err(|e| bad(&cert_path, format!("it is not a valid certificate: {e}")))?;
         let key = KeyPair::from_pem(&key_pem)
-            .map_err(|e| bad(&key_path, format!("it is no private key: {e}")))?;
+            .map_err(|e| bad(&key_path, format!("it is not a valid private key: {e}")))?;
         if cert.public_key().subject_public_key.data.as_ref() != key.public_key_raw() {
             let problem = format!(
-                "it does not belong to {}; a rotation may have been interrupted: run its last \
+                "the key does not match {}; a CA rotation may have been interrupted: run its last \
                  step again",
                 cert_path.display()
             );
@@ -78,10 +78,14 @@ impl Authority {
         let not_after = cert.validity().not_after.timestamp();
         let not_after = Timestamp::from_second(not_after).unwrap_or(Timestamp::MAX);
         if not_after <= Timestamp::now() {
-            return Err(bad(&cert_path, format!("the CA ended at {not_after}; rotate it")));
+            return Err(bad(
+                &cert_path,
+                format!("the CA certificate expired at {not_after}; rotate it"),
+            ));
         }
-        let trust = trust_of(&cert)
-            .ok_or_else(|| bad(&cert_path, "it has no SPIFFE URI; make it with init".to_owned()))?;
+        let trust = trust_of(&cert).ok_or_else(|| {
+            bad(&cert_path, "it has no SPIFFE URI; create the CA with `regent pki init`".to_owned())
+        })?;
         let issuer = Issuer::from_ca_cert_der(&der, key)?;
         Ok(Self { trust, issuer, not_after })
     }

@@ -47,7 +47,7 @@ pub enum PkiError {
         source: std::io::Error,
     },
     /// The file exists, and the caller did not ask to replace it.
-    #[error("{} exists already; it is replaced only when asked to (--overwrite)", path.display())]
+    #[error("{} already exists; use --overwrite to replace it", path.display())]
     Exists {
         /// Which file.
         path: PathBuf,
@@ -64,7 +64,7 @@ pub enum PkiError {
     #[error("{0}")]
     Request(String),
     /// The certificate could not be made.
-    #[error("the certificate cannot be made")]
+    #[error("the certificate cannot be created")]
     Make(#[from] rcgen::Error),
     /// The rotation is not where this step begins.
     #[error("{0}")]
@@ -145,7 +145,7 @@ pub fn issue_for(dir: &Path, request: &Request, life: Duration) -> Result<Issued
     let spiffe = format!("spiffe://{}/{}/{}", ca.trust, request.role, request.name);
     check_name(&request.name)?;
     if let Err(problem) = Principal::from_spiffe(&spiffe, &ca.trust) {
-        return Err(PkiError::Request(format!("{spiffe:?} is no identity: {problem}")));
+        return Err(PkiError::Request(format!("{spiffe:?} is not a valid identity: {problem}")));
     }
     let stem = format!("{}-{}", request.role, request.name.replace('/', "+"));
     let (cert, key) = (dir.join(format!("{stem}.crt")), dir.join(format!("{stem}.key")));
@@ -172,7 +172,8 @@ fn check_trust(trust: &str) -> Result<(), PkiError> {
     let good = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || ".-_".contains(c);
     if trust.is_empty() || trust.len() > 255 || !trust.chars().all(good) {
         return Err(PkiError::Request(format!(
-            "{trust:?} is no trust domain; use a-z, 0-9, '.', '-' and '_', like regent.example"
+            "{trust:?} is not a valid trust domain; use a-z, 0-9, '.', '-' and '_', like \
+             regent.example"
         )));
     }
     Ok(())
@@ -182,5 +183,5 @@ fn check_trust(trust: &str) -> Result<(), PkiError> {
 fn check_name(name: &str) -> Result<(), PkiError> {
     regent_core::id::ServiceName::parse(name)
         .map(|_| ())
-        .map_err(|problem| PkiError::Request(format!("{name:?} is no name: {problem}")))
+        .map_err(|problem| PkiError::Request(format!("{name:?} is not a valid name: {problem}")))
 }

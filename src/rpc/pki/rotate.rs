@@ -50,12 +50,14 @@ fn begin(dir: &Path) -> Result<Rotated, PkiError> {
     let (next_crt, next_key) = (dir.join("next.crt"), dir.join("next.key"));
     let bundle = dir.join("bundle.crt");
     if next_crt.exists() && !next_key.exists() {
-        return Err(PkiError::Order("a switch was interrupted: run the step `switch` again"));
+        return Err(PkiError::Order(
+            "the switch to the new CA was interrupted: run the step `switch` again",
+        ));
     }
     let ca = Authority::read(dir, "ca")?;
     let current = read_text(&dir.join("ca.crt"))?;
     if !next_crt.exists() && count(&read_text(&bundle)?) > 1 {
-        return Err(PkiError::Order("a rotation is under way: run the step `finish` first"));
+        return Err(PkiError::Order("a CA rotation is in progress: run the step `finish` first"));
     }
     if !next_crt.exists() {
         let pair = authority::make(&ca.trust, CA_DAYS)?;
@@ -69,17 +71,18 @@ fn begin(dir: &Path) -> Result<Rotated, PkiError> {
     write_over(&bundle, &format!("{}\n{next}", current.trim_end()), files::PUBLIC)?;
     Ok(Rotated {
         written: vec![bundle],
-        next: "give bundle.crt to every process, wait until all have loaded it, then `switch`",
+        next: "distribute bundle.crt to every process, wait until all have loaded it, then run \
+               the step `switch`",
     })
 }
 
 fn switch(dir: &Path) -> Result<Rotated, PkiError> {
     let (next_crt, next_key) = (dir.join("next.crt"), dir.join("next.key"));
     if next_key.exists() && !next_crt.exists() {
-        return Err(PkiError::Order("there is no next CA: run the step `begin` first"));
+        return Err(PkiError::Order("no new CA has been created yet: run the step `begin` first"));
     }
     if !next_crt.exists() && count(&read_text(&dir.join("bundle.crt"))?) < 2 {
-        return Err(PkiError::Order("there is no next CA: run the step `begin` first"));
+        return Err(PkiError::Order("no new CA has been created yet: run the step `begin` first"));
     }
     // The key first: between the two renames `next.crt` alone says where to go on.
     if next_key.exists() {
@@ -100,20 +103,24 @@ fn switch(dir: &Path) -> Result<Rotated, PkiError> {
     }
     Ok(Rotated {
         written,
-        next: "give every process its new pair, wait until all have loaded it, then `finish`",
+        next: "give every process its new certificate and key, wait until all have loaded them, \
+               then run the step `finish`",
     })
 }
 
 fn finish(dir: &Path) -> Result<Rotated, PkiError> {
     if dir.join("next.crt").exists() || dir.join("next.key").exists() {
-        return Err(PkiError::Order("leaves are still signed by the old CA: run `switch` first"));
+        return Err(PkiError::Order(
+            "certificates are still signed by the old CA: run the step `switch` first",
+        ));
     }
     let current = read_text(&dir.join("ca.crt"))?;
     let bundle = dir.join("bundle.crt");
     write_over(&bundle, &current, files::PUBLIC)?;
     Ok(Rotated {
         written: vec![bundle],
-        next: "give bundle.crt to every process; connections signed by the old CA end then",
+        next: "distribute bundle.crt to every process; connections that use certificates of the \
+               old CA are then closed",
     })
 }
 
@@ -152,9 +159,9 @@ impl Leaf {
         let bad = |problem: String| PkiError::Content { path: path.to_owned(), problem };
         let pem = read_text(path)?;
         let der = CertificateDer::from_pem_slice(pem.as_bytes())
-            .map_err(|e| bad(format!("it is no PEM certificate: {e}")))?;
+            .map_err(|e| bad(format!("it is not a PEM certificate: {e}")))?;
         let (_, cert) = X509Certificate::from_der(&der)
-            .map_err(|e| bad(format!("it is no certificate: {e}")))?;
+            .map_err(|e| bad(format!("it is not a valid certificate: {e}")))?;
         let san = cert
             .subject_alternative_name()
             .map_err(|e| bad(format!("its names cannot be read: {e}")))?;

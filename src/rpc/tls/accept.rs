@@ -102,7 +102,12 @@ impl TlsStats {
     }
     fn count_over_limit(&self, who: &str, addr: SocketAddr, why: &dyn std::fmt::Display) {
         if self.over_limit.fetch_add(1, Ordering::Relaxed).is_power_of_two() {
-            tracing::warn!(who, %addr, %why, "a connection limit is reached; closed a connection");
+            tracing::warn!(
+                who,
+                %addr,
+                %why,
+                "closed a connection because a connection limit was reached"
+            );
         }
     }
     pub(super) fn count_revoked(&self, count: u64) {
@@ -219,7 +224,7 @@ impl Tls {
             .iter()
             .map(|cert| cert.clone().into_owned())
             .collect();
-        let leaf = chain.first().ok_or_else(|| io::Error::other("no certificate was shown"))?;
+        let leaf = chain.first().ok_or_else(|| io::Error::other("no certificate was presented"))?;
         let facts = facts(leaf).map_err(io::Error::other)?;
         // The newest list, not the one of the handshake: a reload in between must not be missed,
         // and one after this line finds the connection in the registry.
@@ -269,7 +274,7 @@ async fn accept_loop(
             }
         };
         if places.are_all_taken() {
-            tls.stats.count_over_limit("", addr, &"no place is left for any role");
+            tls.stats.count_over_limit("", addr, &"all connection slots are in use");
             continue;
         }
         let seat = tokio::select! {
@@ -302,7 +307,8 @@ async fn accept_loop(
                     if tls.stats.failed.fetch_add(1, Ordering::Relaxed).is_power_of_two() {
                         tracing::info!(
                             %addr,
-                            "a client did not finish its handshake in time; closed the connection"
+                            "a client did not finish its TLS handshake in time; closed the \
+                             connection"
                         );
                     }
                 }
@@ -325,7 +331,10 @@ async fn handshake(
     tcp.set_nodelay(true)?;
     // `readable` may say yes to a socket that has nothing; a byte that can be seen cannot lie.
     if tcp.peek(&mut [0]).await? == 0 {
-        return Err(io::Error::new(PROBED, "it closed without a word"));
+        return Err(io::Error::new(
+            PROBED,
+            "the client closed the connection without sending anything",
+        ));
     }
     seat.keep(true);
     let turn = handshakes.acquire().await.map_err(io::Error::other)?;

@@ -15,7 +15,7 @@ const MAX_DECIMAL_DIGITS: usize = 49;
 /// A serial with so many digits is random, so no other certificate has it in any notation. A shorter one
 /// has a single meaning: `12` must not deny the serial `0c`, nor an authority that counts from 1 too.
 const UNIQUE_DIGITS: usize = 16;
-const FORMS: &str = "write spiffe://TRUST/ROLE/NAME, serial:HEX or sha256:HEX";
+const FORMS: &str = "use spiffe://TRUST/ROLE/NAME, serial:HEX or sha256:HEX";
 
 /// What a line names. Digits are hexadecimal and in lower case; a serial has no leading zeros.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -73,7 +73,7 @@ fn read(line: &str, trust: &str) -> (Vec<Entry>, Option<String>) {
         let why = match Principal::from_spiffe(uri, trust) {
             Err(error) => Some(error.to_string()),
             Ok(it) if it.name.ends_with('/') || it.name.contains([' ', '\t', ',', ';', '*']) => {
-                Some("write one identity, without a pattern or a slash at its end".to_owned())
+                Some("specify one identity, without a wildcard or a trailing slash".to_owned())
             }
             Ok(_) => None,
         };
@@ -94,7 +94,7 @@ fn read(line: &str, trust: &str) -> (Vec<Entry>, Option<String>) {
         match (fingerprint(value), hex(value)) {
             (None, Some(digits)) => {
                 let why =
-                    format!("it has {} digits, and a SHA-256 has {SHA256_DIGITS}", digits.len());
+                    format!("it has {} digits, but a SHA-256 has {SHA256_DIGITS}", digits.len());
                 return (vec![Entry::Sha256(digits)], Some(why));
             }
             (entry, _) => entry.into_iter().collect(),
@@ -126,9 +126,11 @@ impl DenyList {
             }
             let (entries, idle) = read(line, trust);
             if entries.is_empty() {
-                return Err(format!("line {number}: {line:?} cannot be read; {FORMS}"));
+                return Err(format!("line {number}: {line:?} cannot be parsed; {FORMS}"));
             }
-            list.idle.extend(idle.map(|why| format!("line {number} denies no certificate: {why}")));
+            list.idle.extend(
+                idle.map(|why| format!("line {number} cannot match any certificate: {why}")),
+            );
             list.entries.extend(entries);
         }
         Ok(list)

@@ -101,7 +101,8 @@ impl Material {
                     authorities.iter().find_map(|der| list.denies_authority(&facts(der).ok()?));
                 list.idle.extend(trusted.map(|line| {
                     format!(
-                        "{line} is an authority of {}: remove it from there",
+                        "{line} matches a CA certificate in {}; to distrust that CA, remove it \
+                         from that file",
                         files.ca.display()
                     )
                 }));
@@ -178,7 +179,8 @@ impl Material {
             ) => {
                 let ca = files.ca.display();
                 let why = format!(
-                    "no authority of {ca} has signed it, or its file lacks an intermediate one"
+                    "it is not signed by any CA in {ca}, or an intermediate certificate is \
+                     missing from its file"
                 );
                 flaw(self.principal.role == Role::Node, why)
             }
@@ -192,7 +194,7 @@ impl Material {
         let lost =
             files.revoked.as_ref().and_then(|list| list.parent()).filter(is_missing).map(|dir| {
                 let text = format!(
-                    "tls.revoked: there is no directory {}, so no peer is denied",
+                    "tls.revoked: the directory {} does not exist, so no certificate is denied",
                     dir.display()
                 );
                 Flaw { is_certain: false, text }
@@ -206,7 +208,7 @@ impl Material {
 
     /// Whether an open connection's peer would still be let in.
     pub fn accepts(&self, chain: &[CertificateDer<'_>], facts: &Facts) -> Result<(), String> {
-        let (leaf, rest) = chain.split_first().ok_or("it showed no certificate")?;
+        let (leaf, rest) = chain.split_first().ok_or("it presented no certificate")?;
         self.rules.not_denied(facts, rest)?;
         self.clients
             .verify_client_cert(leaf, rest, UnixTime::now())
@@ -227,8 +229,8 @@ fn deny_list(
             let kept = before.and_then(|before| before.denied_text.clone());
             let warning = kept.is_some().then(|| {
                 format!(
-                    "the deny list {} is gone: what it said last stays in force until the process \
-                     ends; write the file again, an empty one to deny nobody",
+                    "the deny list {} is gone; its last contents stay in effect until the process \
+                     exits. Create the file again (leave it empty to deny nobody)",
                     path.display()
                 )
             });
@@ -275,7 +277,10 @@ pub(super) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     let fail = |source| TlsError::Read { path: path.to_owned(), source };
     let size = std::fs::metadata(path).map_err(fail)?.len();
     if size > MAX_FILE_BYTES {
-        return Err(content(path, format!("it has {size} bytes; the most is {MAX_FILE_BYTES}")));
+        return Err(content(
+            path,
+            format!("it is {size} bytes long, and the maximum is {MAX_FILE_BYTES}"),
+        ));
     }
     std::fs::read(path).map_err(fail)
 }
@@ -304,7 +309,7 @@ pub(super) fn private_key(path: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'stat
         let problem = match pem.contains("ENCRYPTED") {
             true => "the key is encrypted; decrypt it with `openssl pkey -in FILE -out PLAIN`"
                 .to_owned(),
-            false => format!("no private key can be read: {error}"),
+            false => format!("cannot read a private key: {error}"),
         };
         content(path, problem)
     })
@@ -313,9 +318,9 @@ pub(super) fn private_key(path: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'stat
 fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let all: Result<Vec<_>, _> =
         CertificateDer::pem_slice_iter(plain_pem(pem).as_bytes()).collect();
-    let all = all.map_err(|e| content(path, format!("it is not PEM: {e}")))?;
+    let all = all.map_err(|e| content(path, format!("it is not in PEM format: {e}")))?;
     if all.is_empty() {
-        return Err(content(path, "it holds no certificate".to_owned()));
+        return Err(content(path, "it contains no certificate".to_owned()));
     }
     Ok(all)
 }
@@ -343,7 +348,7 @@ fn trust_domain(files: &TlsFiles, own: &Facts) -> Result<Arc<str>, TlsError> {
     let domain = uri.strip_prefix("spiffe://").and_then(|rest| rest.split('/').next());
     match domain {
         Some(domain) if !domain.is_empty() => Ok(Arc::from(domain)),
-        _ => Err(content(&files.cert, format!("{uri:?} names no trust domain"))),
+        _ => Err(content(&files.cert, format!("{uri:?} contains no trust domain"))),
     }
 }
 

@@ -186,7 +186,7 @@ impl Tls {
         let problem = match &read {
             Ok(_) => warning,
             Err(error) => Some(format!(
-                "the new certificate files are not usable, the old ones stay in force: {}",
+                "the new certificate files are not usable, so the old ones remain in use: {}",
                 causes(error)
             )),
         };
@@ -227,7 +227,7 @@ impl Tls {
                 tracing::warn!(
                     %was,
                     %is,
-                    "the reloaded certificate has another identity; closing every connection"
+                    "the reloaded certificate has a different identity; closing all connections"
                 );
                 self.registry.end_all();
             }
@@ -258,7 +258,10 @@ impl Tls {
             }
             let problem = self.problem();
             if let Some(problem) = problem.as_ref().filter(|_| problem != logged) {
-                tracing::error!(problem, "the certificate files need operator action");
+                tracing::error!(
+                    problem,
+                    "the certificate files have a problem that an operator must fix"
+                );
             }
             logged = problem;
         }

@@ -57,13 +57,13 @@ impl Shares {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoPlace {
     /// All places of its role are taken.
-    #[error("all {0} connections of its role are taken")]
+    #[error("all {0} connection slots for its role are in use")]
     Full(usize),
     /// Its certificate has its share.
-    #[error("its certificate has {0} connections already")]
+    #[error("its certificate has reached the limit of {0} connections")]
     Certificate(usize),
     /// Its address has its share.
-    #[error("its address has {0} connections already")]
+    #[error("its address has reached the limit of {0} connections")]
     Address(usize),
 }
 

@@ -75,7 +75,10 @@ impl PublicTls {
             match configure(&self.cert, &self.key) {
                 Ok(new) => *config = Some(new),
                 Err(error) => {
-                    tracing::warn!(%error, "the port's certificate is unusable; keeping the last good one");
+                    tracing::warn!(
+                        %error,
+                        "the port's new certificate is unusable; keeping the last good one"
+                    );
                 }
             }
         }

@@ -427,7 +427,7 @@ async fn a_denied_intermediate_authority_denies_the_certificates_below_it() {
     std::fs::write(pki.dir().join("revoked"), list).unwrap();
     assert!(node.reload().unwrap());
     assert!(talk(&client, addr, &ExpectPeer::AnyNode).await.is_err());
-    assert!(node.problem().unwrap().contains("is an authority of"));
+    assert!(node.problem().unwrap().contains("matches a CA certificate in"));
 }
 
 #[test]
@@ -445,7 +445,9 @@ fn a_certificate_that_peers_would_refuse_has_a_flaw() {
     for (role, is_certain) in [(Role::Node, true), (Role::Client, false)] {
         let foreign =
             flaws(TlsFiles { ca: pki.dir().join("bundle.crt"), ..other.files(role, "1") });
-        assert!(foreign[0].is_certain == is_certain && foreign[0].text.contains("no authority of"));
+        assert!(
+            foreign[0].is_certain == is_certain && foreign[0].text.contains("not signed by any CA")
+        );
     }
 }
 

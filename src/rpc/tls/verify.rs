@@ -76,14 +76,14 @@ impl NodeVerifier {
         self.rules.not_denied(&facts, authorities)?;
         let principal = facts.principal(&self.rules.trust).map_err(|e| e.to_string())?;
         if principal.role != Role::Node {
-            return Err(format!("{principal} is no node"));
+            return Err(format!("{principal} is not a coordinator's identity"));
         }
         match &self.expect {
             ExpectPeer::AnyNode => Ok(()),
             ExpectPeer::Node(id) if principal.name == id.to_string() => Ok(()),
-            ExpectPeer::Node(id) => {
-                Err(format!("{principal} answered where node/{id} was dialled"))
-            }
+            ExpectPeer::Node(id) => Err(format!(
+                "expected the certificate of node/{id}, but the server presented {principal}"
+            )),
         }
     }
 }

@@ -37,7 +37,7 @@ pub struct Assigned {
 /// An instance that no router can be sent to. The node resolves names before it passes routes on,
 /// so that they have IP addresses.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{instance} is left out of the endpoints: {why}")]
+#[error("{instance} is omitted from the xDS endpoints: {why}")]
 pub struct Unroutable {
     /// The instance.
     pub instance: InstanceName,
@@ -186,10 +186,10 @@ struct Addresses {
 impl Addresses {
     fn take(&mut self, one: &Endpoint) -> Option<SocketAddr> {
         let why = match one.address.parse::<SocketAddr>() {
-            Err(_) => format!("{:?} is no IP address and port", one.address),
+            Err(_) => format!("{:?} is not an IP address and port", one.address),
             Ok(address) if address.port() == 0 => format!("{address} has no port"),
             Ok(address) if self.taken.insert(address) => return Some(address),
-            Ok(address) => format!("another instance has {address} already"),
+            Ok(address) => format!("another instance already has the address {address}"),
         };
         self.unroutable.push(Unroutable { instance: one.instance.clone(), why });
         None

@@ -117,13 +117,13 @@ pub enum Refusal {
     #[error(transparent)]
     Node(#[from] Unreadable),
     /// Too many names of one kind.
-    #[error("{have} resources of one kind, the most is {MAX_NAMES}")]
+    #[error("{have} resources of one type were requested, and the maximum is {MAX_NAMES}")]
     TooMany {
         /// How many.
         have: usize,
     },
     /// No resource has a name this long.
-    #[error("the name of a resource has {have} bytes, the most is {MAX_NAME_BYTES}")]
+    #[error("a resource name is {have} bytes long, and the maximum is {MAX_NAME_BYTES}")]
     LongName {
         /// How long.
         have: usize,
