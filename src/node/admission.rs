@@ -79,7 +79,10 @@ pub struct Admission {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OtherLife {
     /// It belongs to another incarnation.
-    #[error("node {node} belongs to incarnation {theirs}, this one to {ours}")]
+    #[error(
+        "coordinator {node} belongs to generation {theirs} of the cluster, but this coordinator \
+         belongs to generation {ours} (a restore or recovery starts a new generation)"
+    )]
     Other {
         /// Which node.
         node: NodeId,
@@ -89,7 +92,9 @@ pub enum OtherLife {
         ours: Incarnation,
     },
     /// It has no state and is no member; the entry that makes it one may be on its way.
-    #[error("node {node} has no state and is no member of incarnation {ours}")]
+    #[error(
+        "coordinator {node} has no data and is not a member of this cluster (generation {ours})"
+    )]
     Unknown {
         /// Which node.
         node: NodeId,
@@ -130,7 +135,7 @@ impl Admission {
         if let Some(recorded) = self.recorded(self.node)
             && let Some(why) = self.start.objection(&recorded)
         {
-            self.quarantine_self(format!("the cluster's log says: {why}"));
+            self.quarantine_self(format!("according to the Raft log, {why}"));
         }
     }
 
@@ -167,8 +172,8 @@ impl Admission {
             if first {
                 tracing::error!(
                     node = %self.node, why,
-                    "QUARANTINED: this node will not vote; add it again under a new node id, with \
-                     an empty data directory"
+                    "QUARANTINED: this coordinator will not vote; add it again under a new \
+                     coordinator id, with an empty data directory"
                 );
                 *standing = Standing::Quarantined { why, disk: true };
             }
@@ -185,8 +190,8 @@ impl Admission {
                 tracing::error!(
                     node = %self.node,
                     why,
-                    "QUARANTINED: this process will not vote, because another node objects to it; \
-                     correct the cause on either node, and start this node again"
+                    "QUARANTINED: this coordinator will not vote, because another coordinator has \
+                     rejected it; fix the cause on either coordinator, then restart this one"
                 );
                 *standing = Standing::Quarantined { why, disk: false };
             }
@@ -230,10 +235,11 @@ impl Admission {
     /// Why a disk that held this when its process started is not the one that `node` promised with.
     fn forgot(&self, node: NodeId, held: Held) -> Option<String> {
         let promised = self.promised(node).filter(|promised| held < *promised)?;
-        let show = |it: Held| format!("term {} of node {}, entry {}", it.term, it.leader, it.last);
+        let show =
+            |it: Held| format!("term {} of coordinator {}, entry {}", it.term, it.leader, it.last);
         Some(format!(
-            "its disk held {} when it started, but the node has promised {} before: its disk went \
-             back in time",
+            "its Raft log ended at {} when it started, but it had already acknowledged {}: its \
+             disk has lost writes or was restored from an older copy",
             show(held),
             show(promised)
         ))
@@ -279,8 +285,9 @@ impl Admission {
     /// # Errors
     /// Says what speaks against it, or that the metadata is missing.
     pub fn judge_metadata(&self, node: NodeId, metadata: &MetadataMap) -> Result<(), String> {
-        let start = Start::from_metadata(metadata)
-            .ok_or_else(|| format!("node {node} did not say which start it is"))?;
+        let start = Start::from_metadata(metadata).ok_or_else(|| {
+            format!("coordinator {node} did not send its disk id and boot counter")
+        })?;
         self.judge_life(node, metadata).map_err(|other| other.to_string())?;
         self.judge(node, start, held_from_metadata(metadata))
     }
@@ -338,7 +345,8 @@ impl Admission {
         // due.
         let judged = self.learned.load(Ordering::Acquire);
         self.judge_metadata(node, metadata)?;
-        let start = Start::from_metadata(metadata).ok_or("it did not say which start it is")?;
+        let start =
+            Start::from_metadata(metadata).ok_or("it did not send its disk id and boot counter")?;
         let held = held_from_metadata(metadata);
         Ok(Pass { admission: self.clone(), node, start, held, judged })
     }

@@ -16,7 +16,9 @@ use crate::context::NodeContext;
 
 /// A setting says one thing, the membership another.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{field} is {own:?} in the node's configuration, but the cluster knows it with {known:?}")]
+#[error(
+    "{field} is {own:?} in the coordinator's configuration, but the cluster has recorded {known:?}"
+)]
 pub struct Contradiction {
     /// Which setting.
     pub field: &'static str,
@@ -115,8 +117,8 @@ impl NodeContext {
         let (_, known, _) = status.members.iter().find(|(id, _, _)| *id == self.node)?;
         let found = contradiction(known, &of(&self.config))?;
         Some(format!(
-            "{found}; take the setting out of the configuration, or add the node again with \
-             `regent members add`"
+            "{found}; remove the setting from the configuration, or add the coordinator again \
+             with `regent members add`"
         ))
     }
 }

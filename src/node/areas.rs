@@ -84,7 +84,8 @@ impl NodeContext {
                     if let Some(why) = missed.as_ref().filter(|_| missed != before) {
                         tracing::warn!(
                             why,
-                            "the placement of the voters does not satisfy coordinators_survive"
+                            "the voting coordinators are not spread widely enough to survive the \
+                             failure that coordinators_survive specifies"
                         );
                     }
                     beat::pause(LOOK).await;
@@ -153,7 +154,11 @@ impl NodeContext {
         // Recorded first: this duty ends with the term.
         let (resource, outcome) = (format!("leader to node {to}"), "begun".to_owned());
         self.record(&Principal::cluster(), Verb::MembersWrite, &resource, why, outcome).await;
-        tracing::info!(%to, why, "transferring leadership to a better placed node");
+        tracing::info!(
+            %to,
+            why,
+            "transferring Raft leadership to a coordinator in a preferred location"
+        );
         if let Err(error) = self.consensus.transfer_leader(Some(to)).await {
             tracing::warn!(%to, %error, "the leadership transfer failed");
         }

@@ -97,7 +97,10 @@ impl Exports {
         limit: usize,
     ) -> Result<BoxStream<'static, Result<AuditRecord, Status>>, Status> {
         let place = self.places.clone().try_acquire_owned().map_err(|_| {
-            let text = format!("this node serves {MAX_EXPORTS} exports of the audit chain already");
+            let text = format!(
+                "this coordinator is already serving {MAX_EXPORTS} exports of the audit log, \
+                 which is the limit"
+            );
             status::overloaded(text, RETRY_AFTER)
         })?;
         let begin = window.first().map_or(u64::MAX, |record| record.number);
@@ -130,7 +133,7 @@ fn must_be_open(history: &History, begin: u64) -> Result<(), Status> {
 }
 
 fn unreadable(begin: u64, why: &str) -> Status {
-    let text = format!("this node cannot read the audit records before {begin} now: {why}");
+    let text = format!("this coordinator cannot read the audit records before {begin} now: {why}");
     status::unavailable(status::rule::STORAGE, text, RETRY_AFTER)
 }
 
@@ -178,7 +181,8 @@ impl Export {
             let (history, next, begin) = (self.history.clone(), self.next, self.begin);
             must_be_open(&history, begin)?;
             let page = regent_tasks::spawn_blocking(move || history.list(next, PAGE)).await;
-            let mut page = page.map_err(|_| Status::internal("the history could not be read"))?;
+            let mut page =
+                page.map_err(|_| Status::internal("the stored audit log could not be read"))?;
             page.records.retain(|record| record.number < begin);
             if !page.records.is_empty() {
                 return Ok((page.records, None));
@@ -187,7 +191,7 @@ impl Export {
             let Some(gap) = page.missing else { return Ok((Vec::new(), None)) };
             let fetched = self.history.fill(gap, self.source.as_ref()).await;
             if !self.history.flushed().await {
-                return Err(unreadable(begin, "its disk does not take them in time"));
+                return Err(unreadable(begin, "writing them to its disk timed out"));
             }
             must_be_open(&self.history, begin)?;
             // The queue of the history, or a fetch beside this one, may have brought them.

@@ -58,10 +58,10 @@ pub enum BackupError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChainError {
     /// The file ends early.
-    #[error("the file is cut short")]
+    #[error("the file is truncated")]
     Truncated,
     /// The bytes of a record cannot be read.
-    #[error("the record behind record {0} is malformed")]
+    #[error("the record after record {0} is malformed")]
     Malformed(u64),
     /// A record does not verify, or the records do not lead to the state's head.
     #[error(transparent)]

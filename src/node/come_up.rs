@@ -83,7 +83,7 @@ impl NodeContext {
     /// UNAVAILABLE, so that the router asks another node.
     pub(crate) fn must_know_routes(&self) -> Result<(), Status> {
         if self.peers.start().boot <= 1 && self.health.get().against.contains_key(START) {
-            let why = "this node is new, and has not caught up yet";
+            let why = "this coordinator is new, and has not caught up yet";
             return Err(status::unavailable(rule::NOT_READY, why, RETRY_AFTER));
         }
         Ok(())
@@ -100,18 +100,23 @@ impl NodeContext {
             Ok(false) => {}
             Ok(true) => return,
             Err(error) => {
-                tracing::error!(%error, "cannot tell whether there is a cluster already");
+                tracing::error!(
+                    %error,
+                    "cannot determine whether the cluster is already initialized"
+                );
                 return;
             }
         }
         if let Some((node, life)) = self.admission.life_elsewhere() {
             let why = format!(
-                "a cluster was not begun: node {node} belongs to incarnation {life} of it already; \
-                 add this node to that one under a new id (`regent members add`)"
+                "no new cluster was initialized, because the cluster already exists (coordinator \
+                 {node} belongs to its generation {life}); add this coordinator to it under a new \
+                 id with `regent members add`"
             );
             tracing::error!(
                 why,
-                "NOT BEGUN: the cluster exists already; this node does not initialize another one"
+                "NOT INITIALIZED: the cluster already exists, so this coordinator will not create \
+                 another one"
             );
             self.health.set(START, Some(&why));
             return;
@@ -206,7 +211,7 @@ impl NodeContext {
                     if *disk && let Err(error) = mark_quarantined(&self.config.data_dir, why) {
                         tracing::error!(
                             %error,
-                            "cannot record this node's quarantine on disk; trying again"
+                            "cannot record this coordinator's quarantine on disk; trying again"
                         );
                         again = true;
                     }
@@ -247,24 +252,29 @@ impl NodeContext {
                 match answer {
                     Ok(Welcome::Yes) => content += 1,
                     Ok(Welcome::Objects { why, disk: true }) => {
-                        self.admission.quarantine_self(format!("node {id} says: {why}"));
+                        self.admission.quarantine_self(format!("coordinator {id} reports: {why}"));
                     }
                     Ok(Welcome::Objects { why, disk: false }) => {
-                        self.admission.stand_aside(format!("node {id} says: {why}"));
+                        self.admission.stand_aside(format!("coordinator {id} reports: {why}"));
                     }
                     Ok(Welcome::NotYet(why)) | Err(why) => {
                         tracing::debug!(
                             node = %id,
                             why,
-                            "a peer has not accepted this node's start yet"
-                        )
+                            "another coordinator has not yet accepted this coordinator after its \
+                             start"
+                        );
                     }
                 }
             }
             // Too slow for this cluster, it is about to stop; it must not be elected before.
             if self.too_slow().is_none() && content > voters / 2 && self.admission.admit() {
                 self.consensus.set_votes_allowed(true);
-                tracing::info!(content, voters, "a majority admitted this node; it votes now");
+                tracing::info!(
+                    content,
+                    voters,
+                    "a majority of the coordinators has accepted this coordinator; it can now vote"
+                );
                 return;
             }
             tokio::time::sleep(backoff.pause()).await;

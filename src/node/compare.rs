@@ -131,7 +131,7 @@ pub fn judge(mine: Hashed, others: &[(NodeId, [u8; 16])], voters: usize) -> Find
         .map(|(node, _)| node.to_string())
         .collect();
     let text = format!(
-        "after revision {} this node's state differs from that of node {}",
+        "at revision {}, this coordinator's replicated state differs from that of coordinator {}",
         mine.revision,
         differing.join(", ")
     );
@@ -249,7 +249,10 @@ impl NodeContext {
                 Finding::Agree => {}
                 Finding::Minority(text) => return text,
                 Finding::Differ(text) => {
-                    tracing::error!("{text}; no majority agrees on one state");
+                    tracing::error!(
+                        "{text}; no majority of the coordinators has the same state, so the \
+                         correct one is unknown"
+                    );
                 }
             }
             let verdict = self.comparison.skew();
@@ -260,11 +263,13 @@ impl NodeContext {
                     SkewVerdict::Differs { against, peers } => tracing::error!(
                         against,
                         peers,
-                        "this node's clock runs differently from its peers' clocks; the node \
-                         proposes no lease expiry until they agree again. Check the machine's \
-                         clock"
+                        "this coordinator's clock runs faster or slower than the other \
+                         coordinators' clocks; it will not expire any lease until the rates agree \
+                         again. Check this machine's clock"
                     ),
-                    SkewVerdict::Agrees => tracing::info!("the clocks agree again"),
+                    SkewVerdict::Agrees => tracing::info!(
+                        "this coordinator's clock rate agrees with the other coordinators again"
+                    ),
                 }
                 // What was counted with a clock that cannot be trusted is void either way (C9).
                 self.clocks.restart();

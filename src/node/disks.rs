@@ -28,17 +28,20 @@ impl Disks {
     pub fn heard(&self, voters: usize, problems: &BTreeMap<NodeId, String>) {
         let able = voters.saturating_sub(problems.len());
         let refuses = !problems.is_empty() && able <= voters / 2;
-        let each: Vec<_> = problems.iter().map(|(id, what)| format!("node {id}: {what}")).collect();
+        let each: Vec<_> =
+            problems.iter().map(|(id, what)| format!("coordinator {id}: {what}")).collect();
         *self.why.lock() = each.join("; ");
         if self.refuses.swap(refuses, Ordering::Relaxed) != refuses {
             match refuses {
                 true => tracing::error!(
                     why = each.join("; "),
-                    "too many nodes cannot write their Raft log; the cluster has no quorum for \
-                     changes"
+                    "too many coordinators cannot write their Raft log, so the cluster has no \
+                     quorum and cannot make changes"
                 ),
                 false => {
-                    tracing::info!("storage problems of reachable nodes no longer prevent a quorum")
+                    tracing::info!(
+                        "disk problems on the reachable coordinators no longer prevent a quorum"
+                    );
                 }
             }
         }
@@ -53,7 +56,7 @@ impl Disks {
             return Ok(());
         }
         let why = self.why.lock().clone();
-        Err(error_status::storage(format!("a majority of the nodes cannot write: {why}")))
+        Err(error_status::storage(format!("a majority of the coordinators cannot write: {why}")))
     }
 }
 
@@ -85,7 +88,10 @@ mod tests {
         }
         disks.heard(3, &full(&[2, 3]));
         let status = disks.allow().expect_err("two of three");
-        assert!(status.message().contains("node 2: no space left; node 3"), "{status}");
+        assert!(
+            status.message().contains("coordinator 2: no space left; coordinator 3"),
+            "{status}"
+        );
         let refused = Refused::from_status(&status).expect("a reason");
         assert!(refused.rule == rule::STORAGE && refused.retry_after.is_some());
     }

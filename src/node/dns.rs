@@ -162,7 +162,13 @@ impl DnsSource {
         for one in &routes.all {
             let (instance, address) = (one.instance.as_str(), one.address.as_str());
             if let Some(why) = self.zone.leaves_out(service.as_str(), instance, address) {
-                tracing::warn!(%service, instance, address, why, "DNS leaves an instance out");
+                tracing::warn!(
+                    %service,
+                    instance,
+                    address,
+                    why,
+                    "an instance is omitted from DNS answers"
+                );
             }
         }
     }
@@ -197,7 +203,7 @@ impl DnsSource {
         let (services, left) = by_label(names);
         for (service, why) in &left {
             if !left_out.contains(service) {
-                tracing::warn!(%service, why, "DNS leaves a service out");
+                tracing::warn!(%service, why, "a service is omitted from DNS answers");
             }
         }
         *left_out = left.into_iter().map(|(service, _)| service).collect();
@@ -218,9 +224,10 @@ fn by_label(
     for name in names {
         match label_of(name.as_str()) {
             Some(label) => all.entry(label).or_default().push(name),
-            None => {
-                left.push((name, "its name is no label: letters, digits, '-', '_', at most 63"))
-            }
+            None => left.push((
+                name,
+                "its name is not a valid DNS label (at most 63 letters, digits, '-' and '_')",
+            )),
         }
     }
     let mut services = HashMap::new();
@@ -230,7 +237,10 @@ fn by_label(
             if alone || name.as_str() == label {
                 services.insert(label.clone(), name);
             } else {
-                left.push((name, "another service's name differs in case alone"));
+                left.push((
+                    name,
+                    "its name differs from another service's name only in case, which DNS ignores",
+                ));
             }
         }
     }

@@ -66,7 +66,7 @@ impl Duties {
         Box::pin(async move {
             let ended = AssertUnwindSafe(work).catch_unwind().await;
             self.fail(match ended {
-                Ok(()) => format!("the task {name:?} has ended"),
+                Ok(()) => format!("the internal task {name:?} ended unexpectedly"),
                 Err(panic) => panicked(name, panic.as_ref()),
             });
         })
@@ -80,7 +80,7 @@ impl Duties {
         self.shared.fatal.send_if_modified(|first| {
             let is_first = first.is_none();
             if is_first {
-                tracing::error!(why, "this node must stop");
+                tracing::error!(why, "this coordinator is stopping because of a fatal error");
                 *first = Some(why);
             }
             is_first
@@ -114,7 +114,7 @@ impl Duties {
 fn panicked(name: &str, panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
-    format!("the task {name:?} has panicked: {text}")
+    format!("the internal task {name:?} panicked: {text}")
 }
 
 #[cfg(test)]

@@ -18,22 +18,27 @@ pub fn consensus(error: ConsensusError) -> Status {
             let leader = leader.map(|(node, member)| Leader { node, address: member.address });
             status::not_leader(leader, RETRY_AFTER)
         }
-        ConsensusError::NoQuorum => {
-            status::unavailable(rule::NOT_LEADER, "no quorum answers the leader", RETRY_AFTER)
-        }
+        ConsensusError::NoQuorum => status::unavailable(
+            rule::NOT_LEADER,
+            "the leader cannot reach a majority of the coordinators",
+            RETRY_AFTER,
+        ),
         ConsensusError::Unknown => {
-            status::outcome_unknown("no answer in time; what was asked may still take effect")
+            status::outcome_unknown("the request timed out; it may still take effect")
         }
-        ConsensusError::Overloaded => {
-            status::overloaded("too many proposals are under way", RETRY_AFTER)
+        ConsensusError::Overloaded => status::overloaded(
+            "too many changes are waiting to be written to the Raft log",
+            RETRY_AFTER,
+        ),
+        ConsensusError::Storage(problem) => {
+            storage(format!("this coordinator cannot write its Raft log: {problem}"))
         }
-        ConsensusError::Storage(problem) => storage(format!("this node cannot write: {problem}")),
         ConsensusError::Membership(problem) => {
             status::refused("membership", problem, "see `regent members list`")
         }
         ConsensusError::Stopped(why) => status::unavailable(
             rule::NOT_READY,
-            format!("this node has stopped: {why}"),
+            format!("this coordinator has stopped: {why}"),
             RETRY_AFTER,
         ),
     }

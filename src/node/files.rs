@@ -43,8 +43,9 @@ pub fn warn_if_low(limit: usize, wanted: usize, got: Budget) {
             limit,
             wanted,
             connections = got.connections,
-            "fewer connections are served than limits.max_connections: this process may not open \
-             enough files (LimitNOFILE= in a systemd unit, `ulimit -n` in a shell)"
+            "accepting fewer connections than limits.max_connections, because the limit on open \
+             files is too low; raise it with LimitNOFILE= in the systemd unit, or `ulimit -n` in \
+             a shell"
         );
     }
 }

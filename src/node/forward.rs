@@ -56,7 +56,7 @@ impl Forwarder {
         match tokio::time::timeout_at(until, asked).await {
             Ok(Asked::Answer(Ok(reply))) => Forwarded::Answer(
                 Reply::from_forwarded(&reply)
-                    .map_err(|_| Status::internal("the leader's reply is unreadable")),
+                    .map_err(|_| Status::internal("the leader's reply cannot be decoded")),
             ),
             Ok(Asked::Answer(Err(status))) => Forwarded::Answer(Err(status)),
             Ok(Asked::NotSent(_)) => Forwarded::NotSent,

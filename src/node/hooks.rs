@@ -60,14 +60,14 @@ impl NodeContext {
                     return tracing::info!(
                         %service,
                         %approval,
-                        "the question hook announced the approval request"
+                        "announced the approval request through the `question` hook"
                     );
                 }
                 Err(why) => tracing::error!(
                     %service,
                     %approval,
                     why,
-                    "the question hook failed to announce the approval request; trying again"
+                    "the `question` hook failed to announce the approval request; trying again"
                 ),
             }
             drop(place);

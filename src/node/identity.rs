@@ -51,12 +51,12 @@ pub enum IdentityError {
         source: io::Error,
     },
     /// Another process has it.
-    #[error("another process uses the data directory {dir}; stop it first", dir = .0.display())]
+    #[error("another process is using the data directory {dir}; stop it first", dir = .0.display())]
     InUse(PathBuf),
     /// The directory was written on another volume.
     #[error(
-        "volume {volume} is a copy of volume {original}, and may have forgotten votes; add a node \
-         with a new id and an empty volume, and remove this one"
+        "volume {volume} is a copy of volume {original}, so it may be missing Raft votes cast \
+         since the copy; add a coordinator with a new id and an empty volume, and remove this one"
     )]
     Copy {
         /// The configured `volume_id`.
@@ -182,7 +182,7 @@ mod tests {
         assert!(matches!(second, Err(IdentityError::InUse(_))));
         drop(held);
         let other = Identity::open(dir.path(), NodeId(4), "c").unwrap_err();
-        assert!(other.to_string().contains("belongs to node 3"), "{other}");
+        assert!(other.to_string().contains("belongs to coordinator 3"), "{other}");
     }
 
     #[test]
@@ -190,6 +190,6 @@ mod tests {
         let dir = TempDir::new("identity");
         Identity::open(dir.path(), NodeId(3), "c").unwrap().note_log().unwrap();
         let error = Identity::open(dir.path(), NodeId(3), "c").unwrap_err();
-        assert!(error.to_string().contains("the log is missing"), "{error}");
+        assert!(error.to_string().contains("the Raft log is missing"), "{error}");
     }
 }

@@ -90,7 +90,8 @@ impl NodeContext {
                 && std::mem::replace(waited, caught_up) != caught_up
             {
                 tracing::warn!(
-                    "this leader has stood still; waiting for renewals before expiring sessions"
+                    "the leader's process was stalled; waiting for pending lease renewals before \
+                     expiring any sessions"
                 );
                 tokio::time::sleep(THAW).await;
                 continue;
@@ -204,7 +205,10 @@ impl NodeContext {
         match reply {
             Ok(reply) => Some(reply),
             Err(error) => {
-                tracing::debug!(%error, "a proposal of the leader was not committed");
+                tracing::debug!(
+                    %error,
+                    "a change that the leader proposed was not committed to the Raft log"
+                );
                 None
             }
         }
@@ -233,9 +237,11 @@ impl NodeContext {
         match self.consensus.transfer_leader(None).await {
             Ok(to) => tracing::warn!(
                 %to, problem = status.storage_problem,
-                "handed leadership over: this node's storage does not take writes"
+                "transferred leadership, because this coordinator cannot write to its disk"
             ),
-            Err(error) => tracing::warn!(%error, "could not hand leadership over"),
+            Err(error) => {
+                tracing::warn!(%error, "could not transfer leadership to another coordinator");
+            }
         }
     }
 
@@ -250,7 +256,9 @@ impl NodeContext {
         }
         match self.consensus.finish_joint().await {
             Ok(()) => tracing::info!("finished an interrupted membership change"),
-            Err(error) => tracing::warn!(%error, "finishing a membership change failed"),
+            Err(error) => {
+                tracing::warn!(%error, "could not finish an interrupted membership change");
+            }
         }
         slow.joint_since = None;
     }
@@ -270,7 +278,8 @@ impl NodeContext {
                 tracing::info!(
                     %node,
                     level = have,
-                    "an announced node has not joined yet; keeping the feature level"
+                    "not raising the feature level, because a coordinator that is being added has \
+                     not joined yet"
                 );
             }
             return;
@@ -318,13 +327,17 @@ impl NodeContext {
                         return;
                     }
                     Ok(Reply::Rejected(why)) => {
-                        tracing::error!(%why, "the cluster refused to record this node's start");
+                        tracing::error!(
+                            %why,
+                            "the cluster refused to record this coordinator's start"
+                        );
                         return;
                     }
                     Ok(_) => return,
                     Err(error) => tracing::debug!(
                         %error,
-                        "this node's start is not recorded yet; trying again"
+                        "this coordinator's start is not yet recorded in the Raft log; trying \
+                         again"
                     ),
                 }
             }

@@ -94,7 +94,7 @@ impl Additions {
                 tracing::warn!(
                     %node,
                     address = it.member.address,
-                    "a new node did not join in time; add it again when it runs"
+                    "a new coordinator did not join in time; add it again once it is running"
                 );
             }
             !late && it.term == term
@@ -111,7 +111,7 @@ impl Additions {
                 %node,
                 address = it.member.address,
                 objection,
-                "a new node answers, but does not match this cluster; not adding it yet"
+                "a new coordinator answers, but does not match this cluster; not adding it yet"
             );
             it.objection = objection;
         }
@@ -158,15 +158,15 @@ impl NodeContext {
         {
             return Err(regent_rpc::convert::status::refused(
                 "already_member",
-                format!("node {id} has the address {}", member.address),
-                "give the new node its own address, or remove the old one first",
+                format!("coordinator {id} already has the address {}", member.address),
+                "give the new coordinator its own address, or remove the old one first",
             ));
         }
         let command =
             Command::Cluster(ClusterCommand::AllocateNode { label: member.label.clone() });
         let reply = self.propose_accepted(by.clone(), request, &command, until).await?;
         let Reply::NodeAllocated { node, .. } = reply else {
-            return Err(Status::internal(format!("an odd reply to AllocateNode: {reply:?}")));
+            return Err(Status::internal(format!("unexpected reply to AllocateNode: {reply:?}")));
         };
         if known.members.iter().any(|(id, _, _)| *id == node) {
             return Ok(node);
@@ -175,7 +175,10 @@ impl NodeContext {
         if waiting.len() >= MAX_ADDITIONS && !waiting.contains_key(&node) {
             return Err(regent_rpc::convert::status::quota(
                 "additions",
-                format!("{MAX_ADDITIONS} additions wait for their nodes already"),
+                format!(
+                    "{MAX_ADDITIONS} added coordinators are already waiting to join, which is the \
+                     limit"
+                ),
             ));
         }
         drop(waiting);
@@ -202,7 +205,7 @@ impl NodeContext {
                         %node,
                         address = member.address,
                         why,
-                        "a new node does not answer yet"
+                        "a new coordinator does not answer yet"
                     );
                     continue;
                 }
@@ -218,8 +221,14 @@ impl NodeContext {
             }
             let resource = format!("node {node} at {}", member.address);
             match &outcome {
-                Ok(()) => tracing::info!(%node, address = member.address, "added as a learner"),
-                Err(error) => tracing::warn!(%node, %error, "adding a node failed"),
+                Ok(()) => {
+                    tracing::info!(
+                        %node,
+                        address = member.address,
+                        "added a new coordinator as a learner (without a vote)"
+                    );
+                }
+                Err(error) => tracing::warn!(%node, %error, "adding a coordinator failed"),
             }
             self.additions.waiting.lock().remove(&node);
             self.record_act(&Principal::cluster(), "add", &resource, &outcome).await;
@@ -375,9 +384,12 @@ impl NodeContext {
         }
         // A removed node would ask for votes for ever, and its id is never used again.
         self.consensus.set_votes_allowed(false);
-        let why =
-            format!("node {} is no member of the cluster any more: it was removed", self.node);
-        tracing::error!(why, "REMOVED: stop this node; its data directory is of no more use");
+        let why = format!("coordinator {} was removed from the cluster", self.node);
+        tracing::error!(
+            why,
+            "REMOVED: this coordinator was removed from the cluster; stop it. Its data directory \
+             can no longer be used"
+        );
         self.health.set(MEMBERSHIP, Some(&why));
     }
 

@@ -106,7 +106,10 @@ impl Proposer {
         if entry.len() > MAX_ENTRY_BYTES {
             return Err(status::quota(
                 "entry_size",
-                format!("the request takes {} bytes, the limit is {MAX_ENTRY_BYTES}", entry.len()),
+                format!(
+                    "the request is {} bytes long, and the limit is {MAX_ENTRY_BYTES}",
+                    entry.len()
+                ),
             ));
         }
         self.entry(entry.into(), request.is_some(), until).await
@@ -188,7 +191,8 @@ impl Proposer {
             tokio::select! {
                 outcome = call => outcome,
                 () = self.leadership.moved_from(leader.node) => {
-                    let what = "the leader changed before it answered; it may still take effect";
+                    let what = "the leader changed before it answered; the request may still take \
+                                effect";
                     return Try::Lost(status::outcome_unknown(what));
                 }
             }
@@ -203,7 +207,7 @@ impl Proposer {
             },
             Forwarded::NotSent => Try::NotLeader(None),
             Forwarded::Lost => {
-                let what = "the leader did not answer; it may still take effect";
+                let what = "the leader did not answer; the request may still take effect";
                 Try::Lost(status::outcome_unknown(what))
             }
         }

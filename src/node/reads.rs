@@ -149,7 +149,12 @@ impl Reads {
                 }
                 Ok(Ok(Err(status))) => status,
                 Ok(Err(_)) => return Err(status::not_leader(None, error_status::RETRY_AFTER)),
-                Err(_) => return Err(Status::deadline_exceeded("no read index in time")),
+                Err(_) => {
+                    return Err(Status::deadline_exceeded(
+                        "timed out waiting for the leader to confirm that this coordinator's \
+                         state is current",
+                    ));
+                }
             };
             // A read changes nothing: trying again is always right, within the caller's patience.
             if Instant::now() >= give_up {
@@ -171,7 +176,7 @@ impl Reads {
         match self.consensus.wait_applied(index, left).await {
             Ok(()) => Ok(index),
             Err(_) => Err(Status::deadline_exceeded(format!(
-                "this node has not applied revision {index} in time"
+                "this coordinator has not applied revision {index} in time"
             ))),
         }
     }

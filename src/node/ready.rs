@@ -32,7 +32,8 @@ impl NodeContext {
             let proven = self.reads.linearizable(Instant::now() + PROVE_WITHIN).await;
             failed = if proven.is_ok() { 0 } else { failed.saturating_add(1) };
             let is_lost = failed >= MOST_FAILED;
-            self.health.set(MAJORITY, is_lost.then_some("no majority of the nodes answers"));
+            self.health
+                .set(MAJORITY, is_lost.then_some("a majority of the coordinators is unreachable"));
             match proven {
                 Ok(_) => beat::pause(PROVE_EVERY).await,
                 // Whole pauses, so that one election cannot fail all proofs.
@@ -51,7 +52,7 @@ impl NodeContext {
                 (status.role == "stopped", status.storage_problem.clone())
             };
             if stopped && !self.is_stopping() {
-                return format!("consensus stopped: {problem}");
+                return format!("Raft has stopped: {problem}");
             }
             let reason = (!problem.is_empty()).then_some(problem);
             self.health.set("storage", reason.as_deref());
@@ -63,7 +64,7 @@ impl NodeContext {
                 return barrier.to_string();
             }
             if status.changed().await.is_err() {
-                return "consensus has ended".into();
+                return "Raft has stopped".into();
             }
         }
     }
@@ -77,7 +78,9 @@ impl NodeContext {
         loop {
             let against = match &*standing.borrow_and_update() {
                 Standing::Admitted => None,
-                Standing::Asking => Some("waiting for a majority to admit this node".to_owned()),
+                Standing::Asking => {
+                    Some("waiting for a majority of the coordinators to accept this one".to_owned())
+                }
                 Standing::Quarantined { why, .. } => Some(format!("quarantined: {why}")),
             };
             self.metrics.quarantined.set(i64::from(against.is_some()));

@@ -94,13 +94,13 @@ pub enum RecoverError {
     #[error("data directory")]
     Identity(#[from] IdentityError),
     /// There is nothing to recover.
-    #[error("{dir} holds no cluster", dir = .0.display())]
+    #[error("{dir} contains no cluster data", dir = .0.display())]
     Nothing(PathBuf),
     /// A recovery ended between its renames: the new log is complete, but does not have its name
     /// yet.
     #[error(
-        "a recovery was interrupted here: {old} was moved away and {fresh} is complete. Rename {fresh} \
-         to {old} to finish it; nothing else is missing",
+        "an earlier recovery was interrupted: {old} was moved away, and {fresh} is complete. To \
+         finish the recovery, rename {fresh} to {old}; nothing else is needed",
         old = .old.display(), fresh = .fresh.display()
     )]
     Interrupted {
@@ -110,12 +110,12 @@ pub enum RecoverError {
         fresh: PathBuf,
     },
     /// The node is no voter: it may lack what voters acknowledged.
-    #[error("node {0} is no voter of this cluster; recover from a voter")]
+    #[error("coordinator {0} is not a voter in this cluster; run the recovery on a voter")]
     NotVoter(NodeId),
     /// Old voters answer.
     #[error(
-        "node {} still answers: stop it, or name it as overridden; a majority that lives would go \
-         on granting epochs",
+        "coordinator {} is still running: stop it, or explicitly override it. If a majority of \
+         the old cluster survives, it could still promote primaries",
         .0.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
     Reachable(Vec<NodeId>),

@@ -102,7 +102,7 @@ impl Refusals {
         let command =
             Command::Cluster(ClusterCommand::RecordRefusals { refusals: refusals.clone() });
         if let Err(error) = context.propose(by.clone(), None, &command, until).await {
-            tracing::debug!(%error, "refused attempts could not be recorded yet");
+            tracing::debug!(%error, "could not record refused requests in the audit log yet");
             self.put_back(refusals);
         }
     }
@@ -112,7 +112,10 @@ impl Refusals {
         let by = Principal::new(Role::Node, context.node.to_string());
         let flushed = tokio::time::timeout(LAST_FLUSH_TIMEOUT, self.flush(context, &by)).await;
         if flushed.is_err() || !self.kinds.lock().is_empty() {
-            tracing::warn!("the audit chain may lack the last refused attempts; stopping anyway");
+            tracing::warn!(
+                "the most recent refused requests may be missing from the audit log; stopping \
+                 anyway"
+            );
         }
     }
 }

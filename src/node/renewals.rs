@@ -45,7 +45,7 @@ impl EntryProposer for RenewalEntries {
             match consensus.propose(entry.into(), deadline).await {
                 Ok(Reply::Renewed { outcomes, .. }) => Ok(outcomes),
                 Ok(Reply::Rejected(why)) => Err(RenewError::NotProposed(why.to_string())),
-                Ok(other) => Err(RenewError::Unknown(format!("an odd reply: {other:?}"))),
+                Ok(other) => Err(RenewError::Unknown(format!("unexpected reply: {other:?}"))),
                 Err(
                     error @ (ConsensusError::Unknown
                     | ConsensusError::Storage(_)
@@ -116,9 +116,11 @@ impl RenewalSink for RenewalRoute {
                 Err(status) => return Err(RenewError::Unknown(status.message().to_owned())),
             };
             let outcomes: Vec<RenewalOutcome> = postcard::from_bytes(&answer.outcomes)
-                .map_err(|_| RenewError::Unknown("the leader's answer is unreadable".into()))?;
+                .map_err(|_| RenewError::Unknown("the leader's reply cannot be decoded".into()))?;
             if outcomes.len() != count {
-                return Err(RenewError::Unknown("the leader answered another batch".into()));
+                return Err(RenewError::Unknown(
+                    "the leader's reply is for a different batch of renewals".into(),
+                ));
             }
             Ok(outcomes)
         }

@@ -104,7 +104,7 @@ pub enum RestoreError {
         source: io::Error,
     },
     /// The backup is not one, or is damaged.
-    #[error("{path} is no intact backup", path = .path.display())]
+    #[error("{path} is damaged, or is not a Regent backup", path = .path.display())]
     Damaged {
         /// Which file.
         path: PathBuf,
@@ -113,7 +113,7 @@ pub enum RestoreError {
         source: SnapshotError,
     },
     /// The state is intact, but the older audit records are not.
-    #[error("the audit chain in {path} is damaged", path = .path.display())]
+    #[error("the hash chain of the audit log in {path} is broken", path = .path.display())]
     DamagedChain {
         /// Which file.
         path: PathBuf,
@@ -122,10 +122,10 @@ pub enum RestoreError {
         source: ChainError,
     },
     /// The audit records could not be stored. The data directory is empty again.
-    #[error("cannot write the audit history")]
+    #[error("cannot write the audit log")]
     History(#[source] io::Error),
     /// The backup is of another cluster.
-    #[error("the backup is of cluster {found:?}, the configuration of {wanted:?}")]
+    #[error("the backup is of cluster {found:?}, but the configuration is for cluster {wanted:?}")]
     OtherCluster {
         /// Whose it is.
         found: String,
@@ -134,8 +134,9 @@ pub enum RestoreError {
     },
     /// The node id was given out before.
     #[error(
-        "node id {node} was given out by the old cluster: use {least} or higher (node_id, and a \
-         certificate for it), so that old nodes cannot take the new one for a member"
+        "coordinator id {node} was already used in the old cluster; set node_id to {least} or \
+         higher and issue a certificate for that id, so that old coordinators cannot mistake the \
+         new one for one of their own"
     )]
     UsedId {
         /// What was configured.
@@ -145,7 +146,8 @@ pub enum RestoreError {
     },
     /// The directory is in use or holds something.
     #[error(
-        "{dir} is not empty; restore into an empty directory (what an interrupted restore left may go)",
+        "{dir} is not empty; restore into an empty directory (files left by an interrupted \
+         restore can be deleted)",
         dir = .0.display()
     )]
     NotEmpty(PathBuf),

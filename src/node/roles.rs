@@ -149,7 +149,7 @@ impl NodeContext {
         let mut by_service: BTreeMap<ServiceName, Vec<Command>> = BTreeMap::new();
         for command in commands {
             let Scope::Service(service) = command.scope() else {
-                tracing::error!("bug: a role command names no service; skipping it");
+                tracing::error!("bug: a role change command specifies no service; skipping it");
                 continue;
             };
             by_service.entry(service).or_default().push(command);
@@ -178,7 +178,11 @@ impl NodeContext {
             match reply {
                 Some(Reply::Rejected(why)) => {
                     if self.reports.refuse(service, Some(why.to_string())) {
-                        tracing::info!(%service, %why, "a proposal of the leader was rejected");
+                        tracing::info!(
+                            %service,
+                            %why,
+                            "a change that the leader proposed was rejected"
+                        );
                     }
                     self.summaries.lock().refused(
                         service,

@@ -76,7 +76,7 @@ pub enum RunError {
     Tls(#[from] TlsError),
     /// The certificate is not this node's.
     #[error(
-        "the certificate is of {found}, but this is node {node}: it needs \
+        "the certificate belongs to {found}, but coordinator {node} needs \
          spiffe://{trust}/node/{node}; issue one with `regent pki issue node {node}`"
     )]
     WrongCertificate {
@@ -103,10 +103,10 @@ pub enum RunError {
     #[error(transparent)]
     Plaintext(#[from] PlaintextExposed),
     /// Consensus did not start.
-    #[error("consensus did not start")]
+    #[error("Raft could not be started")]
     Consensus(#[from] StartError),
     /// The node found out that it must not go on.
-    #[error("this node stopped: {0}")]
+    #[error("this coordinator stopped: {0}")]
     Fatal(String),
 }
 
@@ -228,7 +228,7 @@ impl Node {
         let lost = duties.clone();
         let server = regent_tasks::spawn(duties.guarded("gRPC port", async move {
             if let Err(error) = served.await {
-                lost.fail(format!("the gRPC port is lost: {error}"));
+                lost.fail(format!("the gRPC server failed: {error}"));
             }
         }));
         duties.spawn_once("coming up", crate::come_up::come_up(context.clone()));
@@ -294,18 +294,20 @@ impl Node {
     /// Stops in order: leadership first, then requests, then the log.
     pub async fn drain(self) {
         let context = self.context.clone();
-        tracing::info!("stopping: handing over leadership if held, then finishing open requests");
+        tracing::info!(
+            "stopping: transferring Raft leadership if held, then finishing open requests"
+        );
         let others = context.leadership.status().members.iter().filter(|(_, _, v)| *v).count() > 1;
         if context.leadership.is_here() && others {
             let handed = context.consensus.transfer_leader(context.successor());
             match tokio::time::timeout(TRANSFER_TIMEOUT, handed).await {
-                Ok(Ok(to)) => tracing::info!(%to, "leadership handed over"),
-                Ok(Err(error)) => tracing::warn!(%error, "leadership could not be handed over"),
-                Err(_) => tracing::warn!("leadership could not be handed over in time"),
+                Ok(Ok(to)) => tracing::info!(%to, "transferred Raft leadership"),
+                Ok(Err(error)) => tracing::warn!(%error, "could not transfer Raft leadership"),
+                Err(_) => tracing::warn!("the Raft leadership transfer timed out"),
             }
         }
         context.stopping.store(true, Ordering::Relaxed);
-        context.health.set("stopping", Some("the node is stopping"));
+        context.health.set("stopping", Some("the coordinator is stopping"));
         context.hub.close();
         context.service_rows.close();
         context.routes.close();
@@ -573,8 +575,8 @@ fn begin(context: &Arc<NodeContext>) {
         let why = compared.clone().compare_forever().await;
         tracing::error!(
             why,
-            "STATE MISMATCH: this node's state differs from the majority's; stopping. Add the \
-             node again under a new node id, with an empty data directory"
+            "STATE MISMATCH: this coordinator's state differs from the majority's; stopping. Add \
+             it again under a new coordinator id, with an empty data directory"
         );
         compared.consensus.set_votes_allowed(false);
         compared.metrics.state_hash_mismatch.set(1);

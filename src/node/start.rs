@@ -87,21 +87,22 @@ impl Start {
     pub fn objection(&self, newest: &Self) -> Option<String> {
         if self.disk != newest.disk {
             return Some(format!(
-                "its disk is {:016x}, but this node id belongs to disk {:016x}; a new disk needs a \
-                 new node id",
+                "its disk id is {:016x}, but this coordinator id is registered with disk {:016x}; \
+                 a new disk needs a new coordinator id",
                 self.disk, newest.disk
             ));
         }
         if self.boot < newest.boot {
             return Some(format!(
-                "its boot counter is {}, but {} was seen: its disk went back in time",
+                "its boot counter is {}, but had already reached {}: its disk was restored from \
+                 an older copy or has lost writes",
                 self.boot, newest.boot
             ));
         }
         if self.boot == newest.boot && self.nonce != newest.nonce {
             return Some(format!(
-                "boot {} was already seen from another process: its disk was copied, or went back \
-                 in time",
+                "another process has already started with boot counter {}: its disk was cloned, \
+                 or restored from an older copy",
                 self.boot
             ));
         }

@@ -31,9 +31,10 @@ impl NodeContext {
         };
         let slow = self.config.timing().slower_than(&promised)?;
         Some(format!(
-            "its profile is slower than the cluster's timing, so leases would not survive a change \
-             of leader: {slow}; raise the cluster's timing first (`regent members set-timing`), or \
-             configure this node with the cluster's profile"
+            "this coordinator's timing profile is slower than the cluster's timing, so leases \
+             would expire during a change of leader: {slow}; raise the cluster's timing first \
+             (`regent members set-timing`), or configure this coordinator with the cluster's \
+             profile"
         ))
     }
 
@@ -53,7 +54,7 @@ impl NodeContext {
             return Err(status::refused(
                 "member_too_slow",
                 why,
-                "restart every member with the faster profile first, then change the timing",
+                "restart every coordinator with the faster profile first, then change the timing",
             ));
         }
         self.write(caller, id, &Command::Cluster(ClusterCommand::SetTiming { timing })).await

@@ -100,7 +100,7 @@ impl GrpcTransport {
 /// Waits until `began` is [`FASTEST_FAILURE`] ago, then reports.
 async fn failed(began: Instant, to: NodeId, problem: String) -> TransportError {
     tokio::time::sleep_until(began + FASTEST_FAILURE).await;
-    TransportError(format!("node {to}: {problem}"))
+    TransportError(format!("coordinator {to}: {problem}"))
 }
 
 /// The requests of a replication stream. A type of its own, because the compiler cannot prove a
@@ -189,7 +189,9 @@ impl Transport for GrpcTransport {
                     Ok(Err(status)) => {
                         return Err(failed(began, to, status.message().to_owned()).await);
                     }
-                    Err(_) => return Err(failed(began, to, "no stream in time".into()).await),
+                    Err(_) => {
+                        return Err(failed(began, to, "timed out opening a stream".into()).await);
+                    }
                 };
                 let mut pass = match admission.pass(to, answers.metadata()) {
                     Ok(pass) => pass,
@@ -198,7 +200,7 @@ impl Transport for GrpcTransport {
                 // An acknowledgement of a start that may not speak for its node any more is none.
                 let judged = move |answer| match pass.still_good() {
                     Ok(()) => body(answer),
-                    Err(why) => Err(TransportError(format!("node {to}: {why}"))),
+                    Err(why) => Err(TransportError(format!("coordinator {to}: {why}"))),
                 };
                 Ok(answers.into_inner().map(judged).boxed())
             }
@@ -226,7 +228,11 @@ impl Transport for GrpcTransport {
             let answer = match tokio::time::timeout(ttl, client.install_snapshot(request)).await {
                 Ok(Ok(answer)) => answer,
                 Ok(Err(status)) => return Err(failed(began, to, status.message().to_owned()).await),
-                Err(_) => return Err(failed(began, to, "snapshot not taken in time".into()).await),
+                Err(_) => {
+                    return Err(
+                        failed(began, to, "timed out sending the Raft snapshot".into()).await
+                    );
+                }
             };
             match check(&admission, to, answer.metadata()) {
                 Ok(()) => Ok(answer.into_inner().body),

@@ -319,7 +319,12 @@ impl NodeContext {
                     Ok(Err(status)) => status.to_string(),
                     Err(late) => late.to_string(),
                 };
-                tracing::info!(%node, why, "cannot call a node's resting agents; they may count as silent");
+                tracing::info!(
+                    %node,
+                    why,
+                    "cannot ask a coordinator to wake its idle agents; they may be treated as not \
+                     reporting"
+                );
             });
         }
     }

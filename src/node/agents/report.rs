@@ -98,7 +98,7 @@ impl Reports {
         if let Some(why) = self.refusals.lock().get(service.as_str()) {
             for Said { line, .. } in all.iter_mut().filter(|it| it.line.acted) {
                 (line.acted, line.text) =
-                    (false, format!("{}; the log refuses that: {why}", line.text));
+                    (false, format!("{}; the cluster rejected this action: {why}", line.text));
             }
         }
         all

@@ -93,12 +93,14 @@ impl ServiceRows {
         use regent_rpc::convert::status::{quota, rule, unavailable};
         let mut inner = self.inner.lock();
         if inner.closed {
-            let why = "this node is stopping";
+            let why = "this coordinator is stopping";
             return Err(unavailable(rule::NOT_READY, why, crate::error_status::RETRY_AFTER));
         }
         let followers: usize = inner.rows.values().map(watch::Sender::receiver_count).sum();
         if followers >= MAX_FOLLOWERS {
-            let text = format!("this node follows {MAX_FOLLOWERS} services already");
+            let text = format!(
+                "this coordinator has reached its limit of {MAX_FOLLOWERS} agent connections"
+            );
             return Err(quota("max_followers", text));
         }
         let sender = inner.rows.entry(service.clone());

@@ -272,9 +272,9 @@ impl Serving {
         }
         let message = agent_in(&self.agent.instance, message);
         match message.map_err(|invalid| Some(invalid.into()))? {
-            FromAgent::Hello(..) => {
-                Err(Some(Status::invalid_argument("hello is said once, as the first message")))
-            }
+            FromAgent::Hello(..) => Err(Some(Status::invalid_argument(
+                "hello must be sent only once, as the first message of the stream",
+            ))),
             FromAgent::Observation(seen) => {
                 if let Some(accepted) = &self.accepted {
                     accepted.attached.observed(*seen);
@@ -299,7 +299,10 @@ impl Serving {
                     self.asks.push_back((number, ask, request));
                     return Ok(());
                 }
-                let full = status::overloaded("too many asks are waiting", RETRY_AFTER);
+                let full = status::overloaded(
+                    "too many requests from this agent are pending",
+                    RETRY_AFTER,
+                );
                 self.send_outcome(number, &Outcome::Refused(RefusedAsk::of(&full))).await
             }
         }
@@ -326,8 +329,8 @@ impl Serving {
                 }
             }
             _ if self.accepted.is_none() => {
-                let why = "no start of this agent was accepted on this stream";
-                let refused = status::refused("not_accepted", why, "begin with a new start");
+                let why = "the agent has not registered its start on this connection";
+                let refused = status::refused("not_accepted", why, "register it first");
                 let outcome = Outcome::Refused(RefusedAsk::of(&refused));
                 return futures::future::ready((number, ask, outcome)).boxed();
             }
@@ -397,7 +400,7 @@ impl Serving {
         if let Outcome::Refused(refused) = &outcome {
             let Agent { service, instance, .. } = &self.agent;
             let (rule, why) = (&refused.rule, &refused.why);
-            tracing::debug!(%service, %instance, rule, why, "an agent was refused");
+            tracing::debug!(%service, %instance, rule, why, "refused an agent's connection");
         }
         self.send_outcome(number, &outcome).await
     }
@@ -414,7 +417,7 @@ impl Serving {
         let (session, nonce) = (start.session, start.nonce);
         self.accepted = Some(Accepted { session, nonce, since, attached });
         self.news = true;
-        tracing::info!(%service, %instance, %session, "an agent is attached");
+        tracing::info!(%service, %instance, %session, "an agent has connected");
     }
 
     /// Tells the instruction if it is another one than was told last.
@@ -433,8 +436,8 @@ impl Serving {
                 return Ok(());
             }
             if row.is_some_and(|row| row.nonce != accepted.nonce) {
-                let why = "another start of this instance's agent is in the log";
-                return Err(Some(status::refused("nonce_stale", why, "end this agent")));
+                let why = "another agent process has registered for this instance";
+                return Err(Some(status::refused("nonce_stale", why, "stop this agent")));
             }
             instruction(&rows, &self.agent.instance, accepted.session)
         };
@@ -443,7 +446,8 @@ impl Serving {
             return Err(Some(status::not_found("instance", &name)));
         };
         if !self.knows_sites && told.site.as_ref().is_some_and(|order| order.has_no_copy()) {
-            let why = "this site was declared lost, and an agent of this release would not shut its gates";
+            let why = "this site was declared lost, and this agent's release is too old to block \
+                       writes to the site's partitions";
             return Err(Some(status::refused("agent_too_old", why, "upgrade this agent")));
         }
         if self.told.as_ref().is_some_and(|before| same(before, &told)) {
@@ -468,7 +472,7 @@ impl Serving {
 }
 
 fn stopping() -> Status {
-    status::unavailable(rule::NOT_READY, "this node is stopping", RETRY_AFTER)
+    status::unavailable(rule::NOT_READY, "this coordinator is stopping", RETRY_AFTER)
 }
 
 /// What a reply that is no rejection means for the agent that asked.
@@ -517,7 +521,9 @@ fn outcome_of(ask: &Ask, reply: &Reply, agent: &Agent, state: &State) -> Outcome
         }
         _ => Outcome::Refused(RefusedAsk {
             rule: rule::NOT_READY.to_owned(),
-            why: "this node has not applied the start yet".to_owned(),
+            why: "this coordinator has not yet applied the Raft log entry that registers the \
+                  agent's start"
+                .to_owned(),
             unknown: false,
             transient: true,
         }),

@@ -62,7 +62,11 @@ impl RecordSource for Sources {
                 let records: Result<Vec<_>, _> = match asked {
                     Ok(answer) => answer.records.into_iter().map(record_in).collect(),
                     Err(status) => {
-                        tracing::debug!(%node, %status, "cannot fetch audit records from a node");
+                        tracing::debug!(
+                            %node,
+                            %status,
+                            "cannot fetch audit records from a coordinator"
+                        );
                         continue;
                     }
                 };
@@ -75,7 +79,7 @@ impl RecordSource for Sources {
                     Err(error) => tracing::warn!(
                         %node,
                         %error,
-                        "a node sent malformed audit records; ignoring them"
+                        "a coordinator sent malformed audit records; ignoring them"
                     ),
                 }
             }
@@ -137,7 +141,7 @@ impl NodeContext {
             (records, history.holding())
         });
         let (records, Holding { kept_from, missing }) =
-            read.await.map_err(|_| Status::internal("the history could not be read"))?;
+            read.await.map_err(|_| Status::internal("the stored audit log could not be read"))?;
         Ok(AuditRecordsResponse {
             records: records.iter().map(|record| record_out(record)).collect(),
             missing: missing.iter().map(|m| AuditGap { first: m.first, last: m.last }).collect(),
@@ -159,11 +163,12 @@ impl NodeContext {
             let Some(lost) = self.lost_with(leaving).await else { return Ok(()) };
             if Instant::now() + LOOK_AGAIN + FOR_THE_REMOVAL >= until {
                 let text = format!(
-                    "records {} to {} of the audit chain are on node {leaving} alone; the others are \
-                     fetching them",
+                    "records {} to {} of the audit log exist only on coordinator {leaving}; the \
+                     other coordinators are still copying them",
                     lost.first, lost.last
                 );
-                let hint = "try again; or stop the node first, and its records are lost with it";
+                let hint = "try again later; if you stop that coordinator first, it can be \
+                            removed but these records are lost";
                 return Err(status::refused("audit_records", text, hint));
             }
             tokio::time::sleep(LOOK_AGAIN).await;

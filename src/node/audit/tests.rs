@@ -173,7 +173,7 @@ async fn one_export_too_many_is_refused_until_another_has_ended() {
     let mut under_way: Vec<_> = (0..MAX_EXPORTS).map(|_| begin().unwrap()).collect();
     let refused = begin().err().unwrap();
     assert_eq!(refused.code(), Code::ResourceExhausted);
-    assert!(refused.message().contains("exports of the audit chain"), "{refused}");
+    assert!(refused.message().contains("exports of the audit log"), "{refused}");
     // A reader that goes away leaves its place, and so does one that has everything.
     drop(under_way.pop());
     let last = begin().unwrap();

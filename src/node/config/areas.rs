@@ -71,13 +71,17 @@ impl NodeConfig {
             if let Some(program) = words.first().filter(|program| !can_run(Path::new(program))) {
                 bad(
                     field,
-                    format!("{program:?} cannot be run"),
-                    "name an executable file by its whole path",
+                    format!("{program:?} cannot be executed"),
+                    "specify the absolute path of an executable file",
                 );
             }
         }
         if !(1..=MAX_TIMEOUT_MS).contains(&self.hooks.timeout_ms) {
-            bad("hooks.timeout_ms", format!("it is {}", self.hooks.timeout_ms), "use 1 to 600000");
+            bad(
+                "hooks.timeout_ms",
+                format!("it is {}", self.hooks.timeout_ms),
+                "use a value from 1 to 600000",
+            );
         }
         // The list says nothing about the members of a cluster that has begun.
         let places: Vec<Locality> =
@@ -88,7 +92,7 @@ impl NodeConfig {
             bad(
                 "coordinators_survive",
                 why,
-                "spread initial_members over three, as 1 + 1 + 1 or 2 + 2 + 1",
+                "spread initial_members over three locations, as 1 + 1 + 1 or 2 + 2 + 1",
             );
         }
     }

@@ -24,16 +24,16 @@ impl NodeConfig {
             found.push(Problem { field: field.into(), problem: problem.into(), fix: fix.into() });
         };
         if self.node_id.0 == 0 {
-            bad("node_id", "it is 0".into(), "use the id of initial_members or of `members add`");
+            bad("node_id", "it is 0".into(), "use the id from initial_members or `members add`");
         }
         if self.node_id.0 > i64::MAX as u64 {
-            bad("node_id", "it is too large".into(), "ids are small numbers");
+            bad("node_id", "it is too large".into(), "use a small number, such as 1, 2 or 3");
         }
         if self.cluster.is_empty() || self.cluster.len() > MAX_NAME_BYTES {
             bad("cluster", "it is empty or too long".into(), "use a name of 1 to 128 bytes");
         }
         if self.data_dir.as_os_str().is_empty() {
-            bad("data_dir", "it is empty".into(), "name a directory of this node alone");
+            bad("data_dir", "it is empty".into(), "use a dedicated directory");
         }
         if self.volume_id.as_ref().is_some_and(|id| id.is_empty() || id.trim() != id) {
             bad("volume_id", "it is empty, or has spaces around it".into(), "use the volume's id");
@@ -45,7 +45,7 @@ impl NodeConfig {
         if trust.is_empty() || trust.contains('/') {
             bad(
                 "tls.trust_domain",
-                format!("{trust:?} is no trust domain"),
+                format!("{trust:?} is not a valid trust domain"),
                 "use a DNS-like name without slashes, as in the certificates",
             );
         }
@@ -53,7 +53,7 @@ impl NodeConfig {
         let monitor = self.listen.monitor.iter().map(|text| ("listen.monitor", text));
         for (field, text) in ports.into_iter().chain(monitor) {
             if text.parse::<std::net::SocketAddr>().is_err() {
-                bad(field, format!("{text:?} is no address"), "use ip:port, as 127.0.0.1:7400");
+                bad(field, format!("{text:?} is invalid"), "use ip:port, like 127.0.0.1:7400");
             }
         }
         if let Ok(http) = self.listen.http.parse()
@@ -65,7 +65,7 @@ impl NodeConfig {
             [("advertise.grpc", &self.advertise.grpc), ("advertise.http", &self.advertise.http)];
         for (field, text) in advertised {
             if !text.is_empty() && !is_host_port(text) {
-                bad(field, format!("{text:?} is no address"), "use host:port");
+                bad(field, format!("{text:?} is not a valid address"), "use host:port");
             }
         }
         self.check_timing(&mut bad);
@@ -75,7 +75,7 @@ impl NodeConfig {
         self.notify.check(&mut bad);
         let otlp = &self.otlp.endpoint;
         if !otlp.is_empty() && !otlp.starts_with("http://") {
-            bad("otlp.endpoint", format!("{otlp:?} is no endpoint"), "use http://host:port");
+            bad("otlp.endpoint", format!("{otlp:?} is not an HTTP URL"), "use http://host:port");
         }
         if let Some(dns) = &self.dns {
             dns.check(&mut bad);
@@ -87,12 +87,12 @@ impl NodeConfig {
         match (self.profile, self.timing.is_some()) {
             (Profile::Custom, false) => bad(
                 "timing",
-                "profile is custom but there is no [timing]".into(),
+                "profile is \"custom\", but the [timing] table is missing".into(),
                 "add the table, or use profile lan, fast or wan",
             ),
             (Profile::Lan | Profile::Fast | Profile::Wan, true) => bad(
                 "profile",
-                "there is a [timing] but the profile is not custom".into(),
+                "a [timing] table is present, but profile is not \"custom\"".into(),
                 "set profile = \"custom\", or remove [timing]",
             ),
             _ => {}
@@ -108,21 +108,25 @@ impl NodeConfig {
             bad(
                 "initial_members",
                 if self.join {
-                    "join is true, yet there is a list".into()
+                    "it must be empty when join is true".into()
                 } else {
                     "it is empty and join is not true".into()
                 },
-                "list the nodes that begin the cluster, or set join = true on a node that was added \
-                 with `regent members add`",
+                "list the coordinators that form the new cluster, or set join = true on a \
+                 coordinator that was added with `regent members add`",
             );
         }
         if members.len() > MAX_INITIAL_MEMBERS {
-            bad("initial_members", format!("{} is too many", members.len()), "use 3 or 5");
+            bad(
+                "initial_members",
+                format!("{} coordinators are too many", members.len()),
+                "use 3 or 5",
+            );
         }
         if !members.is_empty() && !members.iter().any(|m| m.id == self.node_id) {
             bad(
                 "initial_members",
-                format!("this node, {}, is not in it", self.node_id),
+                format!("this coordinator, {}, is not listed", self.node_id),
                 "add it, or set join = true",
             );
         }
@@ -138,8 +142,10 @@ impl NodeConfig {
             {
                 bad(
                     field,
-                    format!("{own:?} here, but {known:?} for this node in initial_members"),
-                    "say it in initial_members alone, the same on each node",
+                    format!(
+                        "it is {own:?} here, but {known:?} for this coordinator in initial_members"
+                    ),
+                    "set it only in initial_members, with the same value on every coordinator",
                 );
             }
         }
@@ -148,15 +154,15 @@ impl NodeConfig {
             if member.id.0 == 0 || !ids.insert(member.id) {
                 bad(
                     &format!("initial_members[{at}].id"),
-                    format!("{} is 0 or appears twice", member.id),
-                    "give each node its own id from 1",
+                    format!("the id {} is 0 or appears twice", member.id),
+                    "give every coordinator a unique id, starting at 1",
                 );
             }
             if !is_host_port(&member.address) || !addresses.insert(&member.address) {
                 bad(
                     &format!("initial_members[{at}].address"),
-                    format!("{:?} is no address, or appears twice", member.address),
-                    "use the host:port that the other nodes dial",
+                    format!("{:?} is not a valid address, or appears twice", member.address),
+                    "use the host:port that the other coordinators connect to",
                 );
             }
         }
@@ -166,7 +172,9 @@ impl NodeConfig {
         if let Some(keep) = self.audit.keep_records.filter(|keep| *keep < AUDIT_WINDOW as u64) {
             bad(
                 "audit.keep_records",
-                format!("{keep} is less than the replicated state holds"),
+                format!(
+                    "{keep} is fewer than the audit records that the replicated state always keeps"
+                ),
                 &format!("use at least {AUDIT_WINDOW}, or remove the key to keep all records"),
             );
         }
@@ -174,28 +182,34 @@ impl NodeConfig {
         if limits.max_connections < 16 {
             bad(
                 "limits.max_connections",
-                format!("{} leaves no room for the other nodes", limits.max_connections),
+                format!(
+                    "{} is too low to leave connections for the other coordinators",
+                    limits.max_connections
+                ),
                 "use at least 16",
             );
         }
         if limits.max_streams_per_connection < 16 {
             bad(
                 "limits.max_streams_per_connection",
-                format!("{} leaves no room for Raft", limits.max_streams_per_connection),
+                format!(
+                    "{} is too low to leave capacity for Raft traffic",
+                    limits.max_streams_per_connection
+                ),
                 "use at least 16",
             );
         }
         if (limits.max_request_bytes as usize) < MAX_ENTRY_BYTES {
             bad(
                 "limits.max_request_bytes",
-                format!("{} is below one log entry", limits.max_request_bytes),
+                format!("{} is smaller than the largest Raft log entry", limits.max_request_bytes),
                 "use at least 1048576",
             );
         }
         if limits.max_inflight < 64 {
             bad(
                 "limits.max_inflight",
-                format!("{} starves clients", limits.max_inflight),
+                format!("{} is too low to serve clients", limits.max_inflight),
                 "use at least 64",
             );
         }
@@ -289,7 +303,7 @@ mod tests {
     #[test]
     fn what_a_node_says_of_itself_beside_the_list_must_be_what_the_list_says() {
         let got = problems(&format!("label = \"x\"\n{GOOD}"));
-        assert!(got.contains("label") && got.contains("initial_members alone"), "{got}");
+        assert!(got.contains("label") && got.contains("only in initial_members"), "{got}");
         let text = format!("label = \"x\"\n{GOOD}\nlabel = \"x\"");
         NodeConfig::parse(&text).expect("the same");
     }
@@ -297,6 +311,6 @@ mod tests {
     #[test]
     fn a_node_outside_the_list_is_refused() {
         let got = problems(&GOOD.replacen("node_id = 1", "node_id = 7", 1));
-        assert!(got.contains("this node, 7"), "{got}");
+        assert!(got.contains("this coordinator, 7"), "{got}");
     }
 }

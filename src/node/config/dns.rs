@@ -44,24 +44,24 @@ impl Dns {
     pub(super) fn check(&self, bad: &mut impl FnMut(&str, String, &str)) {
         let listens = self.listen.parse::<SocketAddr>();
         if listens.is_err() {
-            let problem = format!("{:?} is no address", self.listen);
-            bad("dns.listen", problem, "use ip:port, as 127.0.0.1:5353");
+            let problem = format!("{:?} is not a valid address", self.listen);
+            bad("dns.listen", problem, "use ip:port, such as 127.0.0.1:5353");
         }
         if self.ttl_s().is_none() {
-            let problem = format!("{:?} is no time that answers may be kept", self.ttl);
+            let problem = format!("{:?} is not a valid TTL for DNS answers", self.ttl);
             bad("dns.ttl", problem, "use whole seconds from \"0s\" to \"60s\"");
         }
         let listens = listens.unwrap_or_else(|_| SocketAddr::from(([0, 0, 0, 0], 0)));
         let mut name = |field: &str, text: &str, found: Result<Zone, BadName>, fix: &str| {
             if let Err(problem) = found {
-                bad(field, format!("{text:?} is no name of DNS: {problem}"), fix);
+                bad(field, format!("{text:?} is not a valid DNS name: {problem}"), fix);
             }
         };
         let zone = Zone::new(&self.zone, 0, &[], listens);
         name("dns.zone", &self.zone, zone, "use a name like db.example.org");
         for (at, ns) in self.ns.iter().enumerate() {
             let one = Zone::new("zone", 0, std::slice::from_ref(ns), listens);
-            let fix = "use the name of a host, as the zone above has it";
+            let fix = "use the name server's host name, as the parent zone lists it";
             name(&format!("dns.ns[{at}]"), ns, one, fix);
         }
     }

@@ -87,7 +87,7 @@ fn walk(kind: &str, shown: &str, table: &toml::Table, found: &mut Vec<Problem>) 
         if !keys.contains(&key.as_str()) {
             found.push(Problem {
                 field: shown,
-                problem: "there is no such key".into(),
+                problem: "unknown key".into(),
                 fix: suggest(key, keys).into(),
             });
             continue;
@@ -109,6 +109,6 @@ fn walk(kind: &str, shown: &str, table: &toml::Table, found: &mut Vec<Problem>) 
 fn suggest(key: &str, keys: &[&str]) -> String {
     match regent_rpc::suggest::nearest(key, keys.iter().copied()) {
         Some(near) => format!("did you mean {near:?}?"),
-        None => format!("keys here are {}", keys.join(", ")),
+        None => format!("the valid keys here are {}", keys.join(", ")),
     }
 }

@@ -101,13 +101,14 @@ impl Notify {
             .as_deref()
             .is_some_and(|it| parse_url(it).is_none() || it.contains(['#', '?', '|', '>']))
         {
-            let fix = "write the HTTP or HTTPS address of `regent console --public-url`, without its token";
-            bad("notify.console_url", "it is no plain address".to_owned(), fix);
+            let fix = "use the HTTP or HTTPS address given to `regent console --public-url`, \
+                       without its token";
+            bad("notify.console_url", "it is not a plain HTTP or HTTPS address".to_owned(), fix);
         }
         if self.receivers.len() > MAX_RECEIVERS {
             bad(
                 "notify.receivers",
-                format!("there are {}", self.receivers.len()),
+                format!("{} receivers are configured", self.receivers.len()),
                 "use at most 16",
             );
         }
@@ -124,28 +125,32 @@ impl Notify {
                 );
             }
             match (it.kind, it.url.as_deref()) {
-                (Slack, Some(_)) => {
-                    bad("url", "Slack's URL is a secret", "put it into secret_file")
-                }
+                (Slack, Some(_)) => bad(
+                    "url",
+                    "a Slack webhook URL is a secret",
+                    "put it in the file that secret_file specifies",
+                ),
                 (Webhook | Alertmanager, None) => {
                     bad("url", "it is missing", "use https://host/path")
                 }
                 (_, Some(url)) if parse_url(url).is_none() => {
-                    bad("url", "it is no HTTP or HTTPS URL", "use https://host/path");
+                    bad("url", "it is not an HTTP or HTTPS URL", "use https://host/path");
                 }
                 _ => {}
             }
             if it.secret_file.as_ref().is_some_and(|file| !file.is_absolute()) {
                 bad(
                     "secret_file",
-                    "it is no absolute path",
-                    "put the secret into a file, and name that",
+                    "it is not an absolute path",
+                    "put the secret in a file, and specify that file's absolute path",
                 );
             }
             let fix = match it.kind {
-                Webhook => Some("name a file with the output of `openssl rand -base64 32`"),
-                PagerDuty => Some("name a file with the integration key"),
-                Slack => Some("name a file with the URL of the incoming webhook"),
+                Webhook => {
+                    Some("specify a file that contains the output of `openssl rand -base64 32`")
+                }
+                PagerDuty => Some("specify a file that contains the integration key"),
+                Slack => Some("specify a file that contains the URL of the incoming webhook"),
                 Alertmanager => None,
             };
             if let Some(fix) = fix.filter(|_| it.secret_file.is_none()) {

@@ -29,7 +29,10 @@ pub(super) fn compact(store: Store, dir: &Path, wanted: u64) -> Result<(Store, b
     // A power cut may have undone the deletion of the last one.
     let _ = fs::remove_dir_all(&old);
     if let Err(error) = store.copy_to(&new, wanted).and_then(|()| wait_for_lock(&new, LOCK_WAIT)) {
-        tracing::warn!(%error, "cannot compact the audit history; deleting old records in place");
+        tracing::warn!(
+            %error,
+            "cannot compact the audit log's store; deleting old records in place"
+        );
         let _ = fs::remove_dir_all(&new);
         return Ok((store, false));
     }
@@ -38,7 +41,7 @@ pub(super) fn compact(store: Store, dir: &Path, wanted: u64) -> Result<(Store, b
     fs::rename(dir, old)?;
     finish(dir)?;
     let store = Store::open(dir)?;
-    tracing::info!(before_bytes, after_bytes = store.bytes(), "compacted the audit history");
+    tracing::info!(before_bytes, after_bytes = store.bytes(), "compacted the audit log's store");
     Ok((store, true))
 }
 

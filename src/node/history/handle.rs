@@ -83,7 +83,7 @@ impl History {
             head: AtomicU64::new(0),
             kept_from: AtomicU64::new(1),
             size: Mutex::new(size),
-            problem: Mutex::new("it is being opened".into()),
+            problem: Mutex::new("it is still being opened".into()),
         });
         let (queue, work) = sync_channel(MAX_QUEUED);
         let thread = inner.clone();
@@ -174,7 +174,9 @@ impl History {
     /// What a person should know: records that this node lacks, but for those that are on their way.
     pub fn warning(&self) -> Option<String> {
         if let Some(problem) = self.problem() {
-            return Some(format!("the audit history is not available: {problem}"));
+            return Some(format!(
+                "this coordinator's copy of the audit log is not available: {problem}"
+            ));
         }
         let head = self.inner.head.load(Ordering::Relaxed);
         let missing = self.inner.missing().into_iter().filter(|gap| gap.last < head);
@@ -183,8 +185,8 @@ impl History {
         });
         first.map(|first| {
             format!(
-                "{count} audit records are missing in its history, from {first} on; it asks the other \
-                 nodes for them"
+                "{count} records are missing from its audit log, starting at record {first}; it \
+                 is requesting them from the other coordinators"
             )
         })
     }
@@ -258,7 +260,8 @@ impl History {
         if let Some(before) = deleted_before(&self.missing(), &peers) {
             tracing::info!(
                 before,
-                "the other nodes have deleted old audit records that this one lacks"
+                "old audit records that are missing here cannot be fetched, because the other \
+                 coordinators have deleted them"
             );
             self.inner.kept_from.fetch_max(before, Ordering::Relaxed);
             // The flush stores the number, and updates the metric of missing records.

@@ -34,15 +34,15 @@ const ASIDE: [&str; 2] = ["set-aside", "set-aside-2"];
 /// The store is of no use any more.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StoreError {
-    #[error("sled refuses")]
+    #[error("the embedded database (sled) returned an error")]
     Sled(#[from] sled::Error),
-    #[error("sled panicked: {0}")]
+    #[error("the embedded database (sled) panicked: {0}")]
     Panic(String),
-    #[error("it is of another format")]
+    #[error("the store has an unsupported format")]
     Format,
     #[error("the store's file `db` is locked; check that no other process has it open")]
     Locked,
-    #[error("the disk refuses")]
+    #[error("disk I/O failed")]
     Io(#[from] io::Error),
 }
 
@@ -98,7 +98,7 @@ impl<T> Drop for ClosesGuarded<T> {
             Ok(())
         });
         if let Err(error) = closed {
-            tracing::warn!(%error, "the audit history's store did not close in order; going on");
+            tracing::warn!(%error, "the audit log's store did not close cleanly; continuing");
         }
     }
 }

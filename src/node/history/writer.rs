@@ -300,7 +300,7 @@ impl Inner {
             tracing::warn!(
                 %why,
                 %source,
-                "the audit history's store failed; closing it and opening it again soon"
+                "the audit log's store failed; closing it, and reopening it shortly"
             );
             return;
         }
@@ -309,7 +309,8 @@ impl Inner {
             Ok(None) => tracing::warn!(
                 %why,
                 %source,
-                "the audit history's store is unusable; deleted it, since two larger ones are set aside"
+                "the audit log's store is unusable; deleted it to rebuild it, because two larger \
+                 damaged stores are already kept"
             ),
             Ok(Some(aside)) => {
                 let aside = aside.display();
@@ -317,7 +318,7 @@ impl Inner {
                     %why,
                     %source,
                     %aside,
-                    "the audit history's store is unusable; moved it aside to rebuild it"
+                    "the audit log's store is unusable; moved it aside to rebuild it"
                 );
             }
             Err(error) => {
@@ -325,8 +326,8 @@ impl Inner {
                     %why,
                     %source,
                     %error,
-                    "the audit history's store is unusable, and cannot be moved aside"
-                )
+                    "the audit log's store is unusable, and cannot be moved aside"
+                );
             }
         }
         match Store::open(&self.config.dir) {
@@ -338,7 +339,7 @@ impl Inner {
                 *self.problem.lock() = format!("it cannot be opened: {error}");
                 tracing::warn!(
                     %error,
-                    "cannot open the audit history; the node continues without it"
+                    "cannot open the audit log's store; the coordinator keeps running without it"
                 );
             }
         }

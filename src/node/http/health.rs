@@ -33,7 +33,7 @@ impl Health {
     /// A node that has just started: not ready until its `start` reason is cleared.
     pub fn starting() -> Self {
         let health = Self { inner: watch::Sender::default() };
-        health.set("start", Some("the node is starting"));
+        health.set("start", Some("the coordinator is starting"));
         health
     }
 

@@ -48,7 +48,7 @@ pub(crate) fn begin(context: &NodeContext, port: Option<TcpListener>, stop: watc
     let (metrics, health) = (context.metrics.clone(), context.health.clone());
     regent_tasks::spawn(async move {
         if let Err(error) = serve_within(CONNECTIONS, port, Open, metrics, health, stop).await {
-            tracing::error!(%error, "the monitor port failed; probes get no answer");
+            tracing::error!(%error, "the monitoring port has failed; health probes get no answer");
         }
     });
 }

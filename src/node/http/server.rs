@@ -71,7 +71,7 @@ impl Secure for Plaintext {
             } else {
                 Err(io::Error::new(
                     io::ErrorKind::PermissionDenied,
-                    "plaintext is for loopback only",
+                    "plaintext HTTP is allowed only on a loopback address",
                 ))
             }
         })
@@ -105,7 +105,7 @@ impl Secure for Verified {
 
 /// `http_plaintext` with an address that others can reach.
 #[derive(Debug, thiserror::Error)]
-#[error("http_plaintext is allowed on loopback only, and {0} is not")]
+#[error("http_plaintext is allowed only on a loopback address, and {0} is not one")]
 pub struct PlaintextExposed(pub SocketAddr);
 
 /// Refuses plaintext elsewhere than on loopback.
@@ -235,12 +235,12 @@ async fn accept_loop<S: Secure>(
                 Some(Ok(stream)) => stream,
                 Some(Err(error)) => {
                     failed.inc();
-                    tracing::debug!(%from, %error, "an HTTP handshake failed");
+                    tracing::debug!(%from, %error, "a TLS handshake on the HTTP port failed");
                     return;
                 }
                 None => {
                     failed.inc();
-                    tracing::debug!(%from, "an HTTP handshake took too long");
+                    tracing::debug!(%from, "a TLS handshake on the HTTP port timed out");
                     return;
                 }
             };
@@ -376,7 +376,7 @@ mod tests {
         health.set("leader", Some("none known for 900 ms"));
         let (code, body) = get_page(addr, "/readyz").await;
         assert_eq!(code, 503);
-        assert_eq!(body, "leader: none known for 900 ms\nstart: the node is starting\n");
+        assert_eq!(body, "leader: none known for 900 ms\nstart: the coordinator is starting\n");
         health.set("start", None);
         health.set("leader", None);
         assert_eq!(get_page(addr, "/readyz").await, (200, "ok\n".to_owned()));

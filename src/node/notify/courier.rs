@@ -64,9 +64,11 @@ impl Courier {
     fn lost_quorum(&self, at: WallMs) -> Notification {
         let node = self.node.node;
         let message = Message {
-            title: format!("node {node} reaches no majority of the coordinators"),
+            title: format!("coordinator {node} cannot reach a majority of the coordinators"),
             lines: vec![
-                "Unless the others have a majority, failovers and other alerts stop.".into(),
+                "Unless the other coordinators form a majority, no failover can happen and no \
+                 other alerts are sent."
+                    .into(),
                 "Next: regent status".into(),
             ],
             services: Vec::new(),
@@ -141,7 +143,11 @@ impl Courier {
             let command =
                 Command::Alert(AlertCommand::Acknowledge { receiver, through, refused_count });
             if self.node.propose_as_cluster(&command).await.and_then(|it| it.revision()).is_none() {
-                return Err("the cluster has not recorded the last delivery".to_owned().into());
+                return Err(
+                    "the last delivery of a notification is not yet recorded in the Raft log"
+                        .to_owned()
+                        .into(),
+                );
             }
         }
         Ok(())
@@ -172,7 +178,7 @@ impl Courier {
                             receiver,
                             id,
                             why,
-                            "the receiver refuses one notification; dropping it"
+                            "the receiver rejected a notification; dropping that notification"
                         );
                     }
                     tracing::info!(receiver, id = notification.id(), "delivered a notification");
@@ -232,7 +238,8 @@ impl Courier {
             }
             // A node that has just started does not know yet that it is alone.
             Some((opened, true)) if self.alone_since.is_none() && self.has_majority().await => {
-                let title = format!("node {node} reaches a majority of the coordinators again");
+                let title =
+                    format!("coordinator {node} can reach a majority of the coordinators again");
                 self.send(&opened.then(
                     Transition::Resolved,
                     now,

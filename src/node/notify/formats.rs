@@ -62,7 +62,7 @@ impl Envelope<'_> {
     pub fn posts(&self) -> Result<Vec<Post>, String> {
         let url = self.receiver.url.as_deref();
         let post = |url: &str, content_type: &str, body: Value| {
-            let url = parse_url(url).ok_or("secret_file holds no HTTP or HTTPS URL")?;
+            let url = parse_url(url).ok_or("secret_file does not contain an HTTP or HTTPS URL")?;
             let headers = vec![("content-type", content_type.to_owned())];
             Ok::<_, String>(Post { url, headers, body: body.to_string() })
         };
@@ -76,7 +76,7 @@ impl Envelope<'_> {
                 )?)?])
             }
             ReceiverKind::PagerDuty if self.secret.contains(['/', ' ', '"']) => {
-                Err("secret_file must hold only the integration key".to_owned())
+                Err("secret_file must contain only the integration key".to_owned())
             }
             ReceiverKind::PagerDuty => (self.pagerduty().into_iter())
                 .map(|event| post(url.unwrap_or(PAGERDUTY_URL), "application/json", event))
@@ -188,8 +188,8 @@ impl Envelope<'_> {
         };
         let signatures: Option<Vec<_>> = self.secret.split_whitespace().map(sign).collect();
         let signatures = signatures.ok_or(
-            "each line of secret_file is one key of 24 bytes or more, in base64; \
-             use `openssl rand -base64 32`",
+            "every line of secret_file must be one base64-encoded key of at least 24 bytes; use \
+             `openssl rand -base64 32`",
         )?;
         post.headers.extend([
             ("webhook-id", id),

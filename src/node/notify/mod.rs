@@ -115,7 +115,9 @@ impl NodeContext {
         by: &Principal,
     ) -> Result<(), String> {
         let (node, now) = (self.node, self.clock.wall());
-        let title = format!("test from node {node}, requested by {by}. No action is needed");
+        let title = format!(
+            "test notification from coordinator {node}, requested by {by}. No action is needed"
+        );
         let message = Message { title, ..Message::default() };
         let class = (AlertKind::Test, AlertSeverity::Info);
         let opened = Notification::opened(format!("node{node}"), class, now, message.clone());

@@ -105,11 +105,12 @@ impl RouteHub {
     ) -> Result<watch::Receiver<NewestTable>, Status> {
         let mut inner = self.inner.lock();
         if inner.closed {
-            let why = "this node is stopping";
+            let why = "this coordinator is stopping";
             return Err(unavailable(rule::NOT_READY, why, crate::error_status::RETRY_AFTER));
         }
         if inner.followers >= MAX_FOLLOWERS {
-            let text = format!("this node has {MAX_FOLLOWERS} followers of routes already");
+            let text =
+                format!("this coordinator has reached its limit of {MAX_FOLLOWERS} route watchers");
             return Err(quota("max_followers", text));
         }
         inner.followers += 1;

@@ -45,7 +45,7 @@ fn principal(identity: &str) -> Result<Principal, Invalid> {
         Invalid::new("identity", problem, "write ROLE/NAME, such as operator/bob")
     };
     let parts = identity.split_once('/').filter(|(_, name)| !name.is_empty());
-    let (role, name) = parts.ok_or_else(|| wrong("it lacks a role or a name".to_owned()))?;
+    let (role, name) = parts.ok_or_else(|| wrong("the role or the name is missing".to_owned()))?;
     let role = role.parse().map_err(|unknown| wrong(format!("{unknown}")))?;
     Ok(Principal::new(role, text("identity", name)?))
 }
@@ -91,7 +91,7 @@ impl AccessService for AccessHandler {
         let verb = Verb::ALL.into_iter().find(|verb| verb.as_str() == right).ok_or_else(|| {
             Invalid::new(
                 "right",
-                "there is no such right",
+                "there is no such permission",
                 format!("use one of {}", Verb::ALL.map(Verb::as_str).join(", ")),
             )
         })?;
@@ -104,7 +104,7 @@ impl AccessService for AccessHandler {
                 "not allowed",
             );
             return Err(status::not_allowed(format!(
-                "{} may ask only for its own rights",
+                "{} may only look up its own permissions",
                 caller.principal
             )));
         }
@@ -112,7 +112,7 @@ impl AccessService for AccessHandler {
         self.0.reads.linearizable(caller.until).await?;
         let state = self.0.state.read();
         let answer = if self.0.tls.denies_identity(&by) {
-            Err(format!("{by} is on the deny list of node {}", self.0.node).into())
+            Err(format!("{by} is on the deny list of coordinator {}", self.0.node).into())
         } else if deletes {
             state.can_delete(&by, &resource)
         } else {

@@ -58,17 +58,23 @@ impl AgentHandler {
         incoming: &mut Streaming<AgentMessage>,
     ) -> Result<(Hello, Option<RequestId>), Status> {
         let first = tokio::time::timeout(HELLO_PATIENCE, incoming.message()).await;
-        let first = first.map_err(|_| Status::deadline_exceeded("no hello in time"))??;
-        let first =
-            first.ok_or_else(|| Status::invalid_argument("the stream begins with hello"))?;
+        let first = first.map_err(|_| {
+            Status::deadline_exceeded("timed out waiting for the agent's hello message")
+        })??;
+        let first = first.ok_or_else(|| {
+            Status::invalid_argument("the first message of the stream must be hello")
+        })?;
         let FromAgent::Hello(hello, request) = agent_in(&agent.instance, first)? else {
-            return Err(Status::invalid_argument("the stream begins with hello"));
+            return Err(Status::invalid_argument("the first message of the stream must be hello"));
         };
         if hello.service != agent.service || hello.instance != agent.instance {
             let resource = format!("instance {}/{}", hello.service, hello.instance);
             let by = agent.principal.to_string();
             self.0.refusals.note(&by, Verb::InstanceSpeak, &resource, "another instance's");
-            return Err(status::not_allowed(format!("{by} may not speak for {resource}")));
+            return Err(status::not_allowed(format!(
+                "{by} may not speak for {resource}: an agent's certificate is valid only for its \
+                 own instance"
+            )));
         }
         Ok((*hello, request))
     }
@@ -85,7 +91,9 @@ impl AgentService for AgentHandler {
         let caller = self.0.admit(&request, Verb::InstanceSpeak, "instance")?;
         let principal = caller.principal.clone();
         let Some((service, instance)) = principal.instance() else {
-            let why = format!("{principal} is no agent/<service>/<instance>");
+            let why = format!(
+                "{principal} is not an agent identity of the form agent/<service>/<instance>"
+            );
             return Err(status::not_allowed(why));
         };
         let agent = Agent { principal, service, instance };
@@ -102,7 +110,8 @@ impl AgentService for AgentHandler {
         let context = &self.0;
         let rank = Rank::of(&context.state.read(), &agent.service, &agent.instance);
         if !context.arrivals.admit(rank).await {
-            let why = "many agents attach to this node at once, and others go first";
+            let why = "too many agents are connecting to this coordinator at once, and others \
+                       have priority";
             return Err(status::overloaded(why, RETRY_AFTER));
         }
         let parts = Parts {

@@ -108,9 +108,15 @@ impl OperationHandler {
                 Box::new(CutoverChange::Approve { id: approval, reason }),
             ))),
             (Some(_), Say::No | Say::Withdraw) => {
-                let why =
-                    format!("a cutover takes only a yes below feature level {APPROVALS_LEVEL}");
-                Err(status::refused("feature_level", why, "end it with `regent operations abort`"))
+                let why = format!(
+                    "below feature level {APPROVALS_LEVEL}, a cutover can be approved, but not \
+                     denied, and an approval cannot be withdrawn"
+                );
+                Err(status::refused(
+                    "feature_level",
+                    why,
+                    "to cancel the cutover, run `regent operations abort`",
+                ))
             }
         }
     }

@@ -99,7 +99,7 @@ pub fn log(id: &RequestId, method: &str, status: &Status) {
     match code {
         // tonic says so when a caller goes away between its headers and its message.
         Code::Internal if why == "Missing request message." => {
-            tracing::debug!(%id, method, "a caller has left before its request");
+            tracing::debug!(%id, method, "a client disconnected before it sent its request");
         }
         Code::Internal | Code::Unknown | Code::DataLoss => {
             tracing::error!(%id, method, ?code, why, "a call failed");

@@ -78,7 +78,7 @@ async fn dispatch(
         method::OPEN_SESSION => run(call, peer, |r| handler.open_session(r)).await,
         method::CLOSE_SESSION => run(call, peer, |r| handler.close_session(r)).await,
         other => Err(Status::unimplemented(format!(
-            "{other:?} is not carried over a stream; call it by itself"
+            "{other:?} cannot be sent over a shared stream; send it as a separate call"
         ))),
     }
 }

@@ -255,7 +255,7 @@ impl ClusterService for ClusterHandler {
             (stamp, state.cluster().name.clone(), Bytes::from(state.encode_snapshot()))
         });
         let (stamp, cluster, data) =
-            encoded.await.map_err(|_| Status::internal("encoding the state failed"))?;
+            encoded.await.map_err(|_| Status::internal("could not encode the cluster state"))?;
         tracing::info!(
             who = %caller.principal,
             bytes = data.len(),

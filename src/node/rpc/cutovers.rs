@@ -100,8 +100,8 @@ impl CutoverService for CutoverHandler {
         if let Some(freeze) = freeze.filter(|_| is_planned) {
             return Err(status::refused(
                 "frozen",
-                format!("{freeze} holds"),
-                "wait for its end, or remove it",
+                format!("{freeze} is in effect"),
+                "wait until the freeze ends, or remove it",
             ));
         }
         self.check_delayed(&service, &goal)?;

@@ -42,7 +42,7 @@ impl OperationHandler {
             let _turn = turn;
             examine(&context, term, &by, service.as_ref(), &request.after)
         });
-        answer.await.map_err(|_| Status::internal("the examination has failed"))?
+        answer.await.map_err(|_| Status::internal("the checks failed with an internal error"))?
     }
 }
 
@@ -55,7 +55,9 @@ fn examine(
 ) -> Result<v1::ListFindingsResponse, Status> {
     let baselines = context.doctor.baselines.lock().clone();
     if !baselines.has_heard_all(term) {
-        return Err(Status::unavailable("the new leader still collects the reports of agents"));
+        return Err(Status::unavailable(
+            "the new leader is still collecting reports from the agents",
+        ));
     }
     let (voters, state) = (context.placed_voters(), context.state.read().clone());
     // The clock is read first, or a slow copy would make the reports look old.

@@ -73,7 +73,12 @@ impl DrillService for DrillHandler {
             Some(Change::Switchover(it)) => operations.switchover_command(it, caller.until).await?,
             Some(Change::Failover(it)) => operations.failover_command(it, caller.until).await?.0,
             None => {
-                return Err(Invalid::new("change", "it is not set or not known", "name one").into());
+                return Err(Invalid::new(
+                    "change",
+                    "it is not set or not known",
+                    "specify a switchover or a failover",
+                )
+                .into());
             }
         };
         let refusal = operations.failover_refusal(&command).await;
@@ -234,7 +239,7 @@ impl DrillService for DrillHandler {
         let (tier, targets) = tier_in(
             request
                 .targets
-                .ok_or_else(|| Invalid::new("targets", "it is not set", "name a tier"))?,
+                .ok_or_else(|| Invalid::new("targets", "it is not set", "specify a tier"))?,
         );
         let reply = self
             .context

@@ -50,7 +50,9 @@ impl ElectionService for ElectionHandler {
             ..
         }) = command
         else {
-            return Err(Status::internal("open_session made another command"));
+            return Err(Status::internal(
+                "internal error: open_session produced an unexpected command",
+            ));
         };
         let until = caller.until;
         let reply = self.0.write(caller, request.request, &command).await?;
@@ -211,5 +213,5 @@ pub fn odd(reply: &Reply) -> Status {
         revision = reply.revision().map(|it| it.0),
         "bug: a command got a reply of the wrong kind; failing the call"
     );
-    Status::internal("the cluster gave an odd reply")
+    Status::internal("internal error: the cluster returned an unexpected reply")
 }

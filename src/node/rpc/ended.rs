@@ -47,10 +47,14 @@ impl NodeContext {
             return;
         }
         if status.is_leader {
-            tracing::info!(%node, "a node's port refuses connections; expecting no report from it");
+            tracing::info!(
+                %node,
+                "a coordinator refuses connections; no longer waiting for the agent reports that \
+                 it relays"
+            );
             self.observations.relay_ended(node, self.clock.now());
         } else {
-            tracing::info!(%node, "the leader's port refuses connections; starting an election");
+            tracing::info!(%node, "the leader refuses connections; starting a Raft election");
             self.consensus.process_ended(node).await;
         }
     }

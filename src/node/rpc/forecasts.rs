@@ -135,7 +135,14 @@ pub(super) fn check_shutdown(
                 let coordinators = Vec::from_iter(members.iter().map(|(_, it, _)| &it.locality));
                 (known_host(place, &all, &coordinators)?, host.clone())
             }
-            _ => return Err(Invalid::new("host", "name a host or an instance", "not both").into()),
+            _ => {
+                return Err(Invalid::new(
+                    "host",
+                    "specify either a host or an instance",
+                    "not both",
+                )
+                .into());
+            }
         };
         let verdicts = may_shut_down(view, &host, voters, checked.iter().copied());
         let reach = view.state.reach(caller);

@@ -35,8 +35,8 @@ pub fn serve(
             tracing::warn!(
                 from = %from.node(),
                 why,
-                "a peer's process is no longer accepted; closing its stream of forwarded \
-                 proposals"
+                "another coordinator's process is no longer accepted as part of the cluster; \
+                 closing its stream of forwarded requests"
             );
             went_back(why)
         })
@@ -53,8 +53,15 @@ async fn propose(context: Arc<NodeContext>, from: NodeId, call: Call) -> Answer 
     let ttl = Duration::from_millis(ttl_ms.into()).min(MAX_DEADLINE);
     // The sender has checked it; a damaged one must not get into the log all the same.
     let outcome = if entry.len() > MAX_ENTRY_BYTES || Entry::decode(&entry).is_err() {
-        tracing::error!(%from, bytes = entry.len(), "a node forwarded an unreadable entry");
-        mux::failure(&Status::invalid_argument("the entry cannot be read"), String::new())
+        tracing::error!(
+            %from,
+            bytes = entry.len(),
+            "a coordinator forwarded a Raft log entry that cannot be decoded"
+        );
+        mux::failure(
+            &Status::invalid_argument("the Raft log entry cannot be decoded"),
+            String::new(),
+        )
     } else {
         match context.proposer.as_leader(entry, Instant::now() + ttl).await {
             Ok(reply) => Outcome::Response(reply.to_forwarded().into()),
@@ -62,7 +69,7 @@ async fn propose(context: Arc<NodeContext>, from: NodeId, call: Call) -> Answer 
                 tracing::debug!(
                     code = ?status.code(),
                     why = status.message(),
-                    "a forwarded proposal failed"
+                    "a change forwarded by another coordinator failed"
                 );
                 mux::failure(&status, String::new())
             }

@@ -182,18 +182,22 @@ impl NodeContext {
     ) -> Result<Caller, Status> {
         let principal = self.authorize(request, verb, resource)?;
         if self.is_stopping() {
-            return Err(status::unavailable(rule::NOT_READY, "this node is stopping", RETRY_AFTER));
+            return Err(status::unavailable(
+                rule::NOT_READY,
+                "this coordinator is stopping",
+                RETRY_AFTER,
+            ));
         }
         // A quarantined node's state may lack what was acknowledged, and no leader takes its
         // proposals.
         if let Some(why) = self.admission.quarantine() {
-            let why = format!("this node is quarantined: {why}");
+            let why = format!("this coordinator is quarantined: {why}");
             return Err(status::unavailable(rule::NOT_READY, why, RETRY_AFTER));
         }
         let place = self
             .inflight
             .enter()
-            .ok_or_else(|| status::overloaded("too many requests are under way", RETRY_AFTER))?;
+            .ok_or_else(|| status::overloaded("too many requests are in progress", RETRY_AFTER))?;
         let until = match request.extensions().get() {
             Some(Until(until)) => *until,
             None => Instant::now() + deadline(request.metadata()),
@@ -213,10 +217,11 @@ impl NodeContext {
     ) -> Result<Principal, Status> {
         debug_assert!(
             request.extensions().get::<Needs>().is_none_or(|needs| needs.0 == verb),
-            "the gate and the handler ask for different rights: {verb} for {resource:?}"
+            "internal error: the access check and the handler require different permissions: \
+             {verb} for {resource:?}"
         );
         let Some(peer) = request.extensions().get::<PeerIdentity>() else {
-            return Err(status::no_identity("the connection has no identity"));
+            return Err(status::no_identity("the connection has no certificate identity"));
         };
         let principal = match &peer.principal {
             Ok(principal) => principal,
@@ -232,7 +237,7 @@ impl NodeContext {
             self.metrics.authz_refusals.get_or_create(&labels).inc();
             // Calls among nodes do not pass the place where clients' refusals are logged.
             if verb == Verb::Internal {
-                tracing::warn!(who = %principal, "a call that is for nodes only was refused");
+                tracing::warn!(who = %principal, "refused a call that only coordinators may make");
             }
             return Err(status::not_allowed(format!("{principal} may not {verb}")));
         }
@@ -252,7 +257,9 @@ impl NodeContext {
             .ok()
             .filter(|_| principal.role == Role::Node)
             .map(NodeId)
-            .ok_or_else(|| status::not_allowed(format!("{principal} names no node id")))?;
+            .ok_or_else(|| {
+                status::not_allowed(format!("{principal} does not contain a coordinator id"))
+            })?;
         self.admission.pass(node, request.metadata()).map_err(went_back)
     }
 }
@@ -262,7 +269,7 @@ pub fn went_back(why: String) -> Status {
     status::refused(
         "disk_went_back",
         why,
-        "wait if the node is being added now; otherwise add it again under a new id",
+        "if the coordinator is being added right now, wait; otherwise add it again under a new id",
     )
 }
 

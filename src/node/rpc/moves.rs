@@ -58,8 +58,8 @@ impl MoveHandler {
         match steps.iter().find_map(|step| state.freeze_of(&step.service, now)) {
             Some(freeze) if wish.kind != MoveKind::Forced => Err(status::refused(
                 "frozen",
-                format!("{freeze} holds"),
-                "wait for its end, or see `regent freeze remove`",
+                format!("{freeze} is in effect"),
+                "wait until the freeze ends, or see `regent freeze remove`",
             )),
             freeze => past_freeze(freeze, overrides, &wish.reason),
         }
@@ -132,7 +132,7 @@ impl MoveService for MoveHandler {
         let mut steps = plan::canary_first(&wish, plan::steps(&wish, &self.known(&state)));
         for step in steps.iter_mut().filter(|_| wish.kind != MoveKind::Forced) {
             if let Some(freeze) = state.freeze_of(&step.service, self.0.clock.wall()) {
-                step.to = Err(format!("{freeze} holds").into());
+                step.to = Err(format!("{freeze} is in effect").into());
             }
         }
         let steps = steps

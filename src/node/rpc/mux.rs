@@ -98,7 +98,7 @@ where
         (self.judge)()?;
         if batch.calls.len() > MAX_BATCH {
             return Err(Status::invalid_argument(format!(
-                "a message may hold {MAX_BATCH} calls, this one has {}",
+                "a message may contain at most {MAX_BATCH} calls, but this one has {}",
                 batch.calls.len()
             )));
         }

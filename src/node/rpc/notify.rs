@@ -56,7 +56,11 @@ impl NotifyService for NotifyHandler {
             problem: match own.iter().any(|it| it == name) {
                 true => problems.get(name).cloned().unwrap_or_default(),
                 false => {
-                    format!("the file of the leader, node {}, lacks this receiver", self.0.node)
+                    format!(
+                        "this receiver is missing from the configuration file of the leader, \
+                         coordinator {}",
+                        self.0.node
+                    )
                 }
             },
         });
@@ -64,7 +68,8 @@ impl NotifyService for NotifyHandler {
         let new = new.map(|name| v1::ReceiverBacklog {
             name: name.clone(),
             problem: format!(
-                "not in the outbox yet, which needs feature level {ALERTS_LEVEL} on all nodes"
+                "notifications are not queued for this receiver yet; that requires feature level \
+                 {ALERTS_LEVEL} on all coordinators"
             ),
             ..Default::default()
         });
@@ -83,7 +88,7 @@ impl NotifyService for NotifyHandler {
         let (wanted, by) = (&request.get_ref().receiver, &caller.principal);
         let all = self.0.config.notify.receivers.iter();
         let chosen = Vec::from_iter(all.filter(|it| wanted.is_empty() || it.name == *wanted));
-        tracing::info!(%by, "a test of the receivers is requested; sending a test alert");
+        tracing::info!(%by, "sending a test notification to the receivers, as requested");
         let tests = Vec::from_iter(chosen.iter().map(|it| self.0.test_receiver(it, by)));
         let problems = join_all(tests).await.into_iter().map(|it| it.err().unwrap_or_default());
         let problems = chosen.iter().map(|it| it.name.clone()).zip(problems).collect();

@@ -42,7 +42,7 @@ pub struct OperationHandler(pub Arc<NodeContext>);
 pub(super) fn reason(given: &str) -> Result<Reason, Status> {
     let given = text("reason", given)?;
     if given.trim().is_empty() {
-        let fix = "say why; it is kept in the audit chain";
+        let fix = "give a reason; it is recorded in the audit log";
         return Err(Invalid::new("reason", "it is empty", fix).into());
     }
     Ok(given.into())
@@ -59,7 +59,7 @@ pub(super) fn past_freeze(
         Some(Freeze(id, _)) if overrides => Ok(format!("{reason} (overriding freeze {id})")),
         Some(freeze) => Err(status::refused(
             "frozen",
-            format!("{freeze} holds"),
+            format!("{freeze} is in effect"),
             "add --override-freeze, or see `regent freeze list`",
         )),
     }
@@ -86,7 +86,7 @@ impl OperationHandler {
             return Ok(role.clone());
         }
         if state.services().contains_key(service) {
-            let why = format!("no agent of service {:?} was ever started", service.as_str());
+            let why = format!("no agent of service {:?} has ever started", service.as_str());
             return Err(status::refused("not_adopted", why, "start its agents"));
         }
         Err(status::not_found("service", service.as_str()))

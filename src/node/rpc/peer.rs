@@ -70,7 +70,7 @@ impl PeerService for PeerHandler {
         let hello = request.into_inner();
         let (mut not_yet, mut disk_went_back) = (String::new(), false);
         let refused = if principal.name != hello.node.to_string() {
-            format!("the certificate is of {principal}, not of node {}", hello.node)
+            format!("the certificate belongs to {principal}, not to coordinator {}", hello.node)
         } else if hello.cluster != self.0.config.cluster {
             format!("this is cluster {:?}, not {:?}", self.0.config.cluster, hello.cluster)
         } else if let Err(other) = other_life {
@@ -88,7 +88,7 @@ impl PeerService for PeerHandler {
             objection.unwrap_or_default()
         };
         if !refused.is_empty() {
-            tracing::warn!(node = hello.node, refused, "a starting node was refused");
+            tracing::warn!(node = hello.node, refused, "rejected a coordinator that is starting");
         }
         let recorded = self.0.admission.recorded(NodeId(hello.node));
         let life = self.0.admission.life();
@@ -140,7 +140,7 @@ impl PeerService for PeerHandler {
             return Err(status::not_leader(self.0.leadership.now(), error_status::RETRY_AFTER));
         }
         let left = deadline(request.metadata());
-        let unreadable = |_| Status::invalid_argument("the renewals cannot be read");
+        let unreadable = |_| Status::invalid_argument("the lease renewals cannot be decoded");
         let sent = request.get_ref();
         let renewals: Vec<Renewal> = postcard::from_bytes(&sent.renewals).map_err(unreadable)?;
         let reports: PlacedReports = match sent.reports.is_empty() {
@@ -148,7 +148,7 @@ impl PeerService for PeerHandler {
             false => postcard::from_bytes(&sent.reports).map_err(unreadable)?,
         };
         if renewals.len() > MAX_RENEWALS_PER_ENTRY {
-            return Err(Status::invalid_argument("too many renewals in one call"));
+            return Err(Status::invalid_argument("too many lease renewals in one call"));
         }
         let mut batch = FullRenewal::join(renewals, reports);
         if !sent.promises.is_empty() {
@@ -181,7 +181,7 @@ impl PeerService for PeerHandler {
         let from = self.0.authorize_node(&request)?.node();
         let facts = request.into_inner().facts;
         if facts.len() > MAX_FACTS {
-            return Err(Status::invalid_argument("too many facts in one call"));
+            return Err(Status::invalid_argument("too many agent reports in one call"));
         }
         let told = facts.into_iter().filter_map(|fact| match fact_in(fact) {
             Ok(told) => Some(told),

@@ -57,7 +57,7 @@ impl RaftService for RaftHandler {
         self.sender(&request)?;
         let RaftCall { kind, body } = request.into_inner();
         let kind = RpcKind::from_wire(kind)
-            .ok_or_else(|| Status::unimplemented(format!("there is no Raft call {kind}")))?;
+            .ok_or_else(|| Status::unimplemented(format!("unknown Raft call {kind}")))?;
         let body = self.0.consensus.handle(kind, body).await.map_err(failed)?;
         Ok(self.signed(RaftAnswer { body }))
     }
@@ -74,7 +74,8 @@ impl RaftService for RaftHandler {
                 tracing::warn!(
                     from = %sender.node(),
                     why,
-                    "a peer's process is no longer accepted; closing its heartbeat stream"
+                    "another coordinator's process is no longer accepted as part of the cluster; \
+                     closing its heartbeat stream"
                 );
                 went_back(why)
             })
@@ -110,8 +111,8 @@ impl RaftService for RaftHandler {
                     tracing::warn!(
                         from = %sender.node(),
                         why,
-                        "a peer's process is no longer accepted; closing its Raft replication \
-                         stream"
+                        "another coordinator's process is no longer accepted as part of the \
+                         cluster; closing its Raft replication stream"
                     );
                     None
                 }
@@ -133,7 +134,9 @@ impl RaftService for RaftHandler {
         let from = sender.node();
         let mut chunks = request.into_inner();
         let Some(first) = chunks.message().await? else {
-            return Err(Status::invalid_argument("a snapshot begins with its head"));
+            return Err(Status::invalid_argument(
+                "the first message of a snapshot must be its header",
+            ));
         };
         let mut data: Vec<u8> = first.data.into();
         while let Some(chunk) = chunks.message().await? {
@@ -143,7 +146,7 @@ impl RaftService for RaftHandler {
             data.extend_from_slice(&chunk.data);
         }
         sender.still_good().map_err(went_back)?;
-        tracing::info!(%from, bytes = data.len(), "installing a snapshot");
+        tracing::info!(%from, bytes = data.len(), "installing a Raft snapshot");
         let head: Bytes = first.head;
         let body = self.0.consensus.handle_snapshot(head, data).await.map_err(failed)?;
         Ok(self.signed(RaftAnswer { body }))

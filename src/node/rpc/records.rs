@@ -84,7 +84,11 @@ impl OperationHandler {
             may_abort(&state, key.1, &record)?;
             return state.abort_command(key, record.family, reason).ok_or_else(|| {
                 let hint = "see `regent deny` and `regent approvals withdraw`";
-                status::refused("wrong_phase", "only approvers can end a takeover", hint)
+                status::refused(
+                    "wrong_phase",
+                    "a takeover cannot be aborted; only its approvers can cancel it",
+                    hint,
+                )
             });
         }
         let service = service
@@ -94,8 +98,10 @@ impl OperationHandler {
         let open = open
             .or_else(|| plan::unfenced(&self.0.state.read(), &service, &role).map(|id| (id, id)));
         let Some((_, fence)) = open.filter(|(id, _)| [0, id.0].contains(&request.operation)) else {
-            let why = format!("no such role change of {:?} is open", service.as_str());
-            let hint = "see `regent operations list`; after the grant only a new one leads back";
+            let why =
+                format!("no such failover or switchover of {:?} is in progress", service.as_str());
+            let hint = "see `regent operations list`; once the new primary has been appointed, \
+                        only another switchover or failover can change it back";
             return Err(status::refused("fence_not_open", why, hint));
         };
         Ok(Command::Role(service, RoleCommand::CloseFence { fence, reason }))
@@ -111,9 +117,12 @@ fn may_abort(state: &State, id: Revision, record: &OperationRecord) -> Result<()
         }));
     }
     if record.end.is_some() {
-        let why = format!("{} {id} has ended already: {}", record.kind, record.stage());
+        let why = format!("{} {id} has already ended: {}", record.kind, record.stage());
         let hint = match state.moves().get(&id).is_some_and(|row| row.closes) {
-            true => "its area is still closed: `regent failback` or `regent moves abort` opens it",
+            true => {
+                "its zone or region is still closed to primaries; `regent failback` or \
+                 `regent moves abort` reopens it"
+            }
             false => "see `regent operations list --open`",
         };
         return Err(status::refused("too_late", why, hint));
@@ -125,7 +134,7 @@ fn may_abort(state: &State, id: Revision, record: &OperationRecord) -> Result<()
 pub(super) fn has_aborted(command: &Command, reply: &Reply, id: u64) -> Result<(), Status> {
     match (command, reply) {
         (Command::Drill(_) | Command::Pair(..), Reply::Unchanged { .. }) => {
-            let why = format!("operation {id} is past its last stage that can be aborted");
+            let why = format!("operation {id} has progressed too far to be aborted");
             Err(status::refused("too_late", why, "see `regent operations show`"))
         }
         _ => Ok(()),

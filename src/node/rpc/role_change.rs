@@ -189,13 +189,15 @@ impl OperationHandler {
         let other = to.filter(|to| open.kind.wanted() != Some(*to));
         let (why, hint) = match (open.kind.is_planned(), asked, other) {
             (true, _, Some(to)) => (
-                format!("operation {id} is open, and not for {to}"),
-                "leave --to out: that turns the switchover into a failover".to_owned(),
+                format!("operation {id} is in progress, and its target is not {to}"),
+                "omit --to to turn the running switchover into a failover".to_owned(),
             ),
             (false, Some(asked), _) => {
                 let (request, candidate) = (asked.id, &asked.candidate);
-                let mut why =
-                    format!("failover {id} is open; its request {request} is for {candidate}");
+                let mut why = format!(
+                    "failover {id} is in progress; its approval request {request} is for \
+                     promoting {candidate}"
+                );
                 let would_replace = asked.is_denied() || to.is_some_and(|to| to != candidate);
                 if would_replace && state.level() < EVIDENCE_LEVEL {
                     why += ", and cannot be replaced until all coordinators are upgraded";
@@ -205,7 +207,7 @@ impl OperationHandler {
                 (why, format!("`regent status {service}` shows the next step"))
             }
             (false, None, Some(to)) => (
-                format!("failover {id} is open, and has no approval request yet"),
+                format!("failover {id} is in progress, and has no approval request yet"),
                 format!(
                     "see `regent status {service}`: repeat this command if the failover requests \
                      approval, or switch over to {to} after it"
@@ -221,10 +223,15 @@ impl OperationHandler {
         // The log refuses an instance in quarantine, and says why.
         let row = role.instances.get(to).filter(|row| row.quarantined.is_none());
         if row.is_some_and(|row| !self.0.clocks.has_agent(role, row.session)) {
-            let why = format!("the agent of {to} does not report, so it cannot take over");
+            let why = format!(
+                "the agent of {to} does not report, so that instance cannot become primary"
+            );
             let hint = match role.fence.as_ref().filter(|it| !it.kind.is_planned()) {
-                Some(_) => "start its agent, or name another instance",
-                None => "start its agent, or leave --to out: the best of the others is promoted",
+                Some(_) => "start its agent, or choose another instance",
+                None => {
+                    "start its agent, or omit --to so that Regent promotes the best of the other \
+                     standbys"
+                }
             };
             return Err(status::refused("not_free", why.to_string(), hint));
         }

@@ -102,12 +102,12 @@ impl TopologyHandler {
                 checked_by.push(instance.to_string());
             }
             for (field, why) in checked.problems {
-                let text = format!("postgresql.{field}: {instance} refuses it: {why}");
+                let text = format!("postgresql.{field}: {instance} rejects this setting: {why}");
                 problems.push((format!("settings.{field}"), text));
             }
         }
         let Some((field, _)) = problems.first() else { return Ok(checked_by) };
-        let hint = "correct it; nothing was changed".to_owned();
+        let hint = "correct the setting; nothing was changed".to_owned();
         let refused =
             status::Refused { field: field.clone(), hint, ..status::Refused::of("invalid") };
         let all: Vec<String> = problems.into_iter().map(|(_, text)| text).collect();
@@ -143,8 +143,11 @@ impl TopologyHandler {
         if level >= UPKEEP_LEVEL || settings.is_empty() {
             return Ok((level >= UPKEEP_LEVEL).then_some(settings));
         }
-        let why = format!("settings need feature level {UPKEEP_LEVEL}, the cluster is at {level}");
-        Err(status::refused("feature_level", why, "upgrade all nodes first"))
+        let why = format!(
+            "PostgreSQL settings require feature level {UPKEEP_LEVEL}, but the cluster is at \
+             level {level}"
+        );
+        Err(status::refused("feature_level", why, "upgrade all coordinators first"))
     }
 }
 
@@ -173,7 +176,8 @@ impl NodeContext {
         match old.filter(|_| settings.texts().any(|(_, text)| has_reference(text))) {
             Some(instance) => {
                 let why = format!(
-                    "the agent of {instance} is of a release that cannot read a secret from a file"
+                    "the agent of {instance} runs an older release that cannot read a secret from \
+                     a file"
                 );
                 Err(status::refused("feature_level", why, "upgrade that agent first"))
             }
@@ -327,7 +331,7 @@ impl TopologyService for TopologyHandler {
         let request = request.into_inner();
         let reason = text("reason", &request.reason)?;
         if reason.trim().is_empty() {
-            let fix = "say why it is safe to go on; it is kept in the audit chain";
+            let fix = "explain why it is safe to continue; the reason is recorded in the audit log";
             return Err(Invalid::new("reason", "it is empty", fix).into());
         }
         let service = service_name("service", &request.service)?;
@@ -346,7 +350,8 @@ impl TopologyService for TopologyHandler {
         let request = request.into_inner();
         let reason = text("reason", &request.reason)?;
         if reason.trim().is_empty() {
-            let fix = "say how you know that the host is lost; it is kept in the audit chain";
+            let fix = "explain how you know that the host is lost; the reason is recorded in the \
+                       audit log";
             return Err(Invalid::new("reason", "it is empty", fix).into());
         }
         let service = service_name("service", &request.service)?;

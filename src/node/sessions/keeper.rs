@@ -361,7 +361,7 @@ impl Shared {
         let outcome = match tokio::time::timeout(deadline, flying).await {
             Ok(Ok(outcomes)) if outcomes.len() == flights.len() => Ok(outcomes),
             Ok(Ok(outcomes)) => Err(RenewError::Unknown(format!(
-                "{} outcomes for {} renewals",
+                "received {} results for {} lease renewals",
                 outcomes.len(),
                 flights.len()
             ))),
@@ -378,7 +378,11 @@ impl Shared {
                 false
             }
             Err(RenewError::NotProposed(why)) => {
-                tracing::debug!(%why, count = flights.len(), "renewals wait for a leader");
+                tracing::debug!(
+                    %why,
+                    count = flights.len(),
+                    "lease renewals are waiting for a Raft leader"
+                );
                 self.put_back(&cells, flights);
                 true
             }
@@ -386,7 +390,7 @@ impl Shared {
                 tracing::debug!(
                     %why,
                     count = flights.len(),
-                    "the outcome of renewals is unknown; clients must send them again"
+                    "the outcome of some lease renewals is unknown; clients must send them again"
                 );
                 let mut answers = Answers::new(cells);
                 flights.iter().for_each(|flight| answers.resend(flight));

@@ -84,13 +84,17 @@ impl Merger {
         {
             let mut queue = self.shared.queue.lock();
             if queue.1 + renewals.len() > MAX_WAITING {
-                return Err(RenewError::NotProposed(format!("{} renewals wait already", queue.1)));
+                return Err(RenewError::NotProposed(format!(
+                    "{} lease renewals are already waiting",
+                    queue.1
+                )));
             }
             queue.1 += renewals.len();
             queue.0.push(Waiting { renewals, until: Instant::now() + deadline, answer });
         }
         self.shared.tick.queued(urgency);
-        let gone = || Err(RenewError::Unknown("the merger stopped".into()));
+        let gone =
+            || Err(RenewError::Unknown("the task that batches lease renewals has stopped".into()));
         answered.await.unwrap_or_else(|_| gone())
     }
 }
@@ -137,7 +141,9 @@ impl Shared {
         let (waiting, late): (Vec<_>, Vec<_>) = waiting.into_iter().partition(|w| w.until > now);
         for late in late {
             // Too old to extend anything (C5): not worth a place in the log.
-            let _ = late.answer.send(Err(RenewError::NotProposed("it waited too long".into())));
+            let _ = late.answer.send(Err(RenewError::NotProposed(
+                "the renewal waited too long in the queue".into(),
+            )));
         }
         let Some(until) = waiting.iter().map(|w| w.until).min() else { return };
         let mut outcomes: Vec<Vec<RenewalOutcome>> = Vec::with_capacity(waiting.len());
@@ -167,7 +173,9 @@ impl Shared {
         for (chunk, answer) in merged.chunks(MAX_RENEWALS_PER_ENTRY).zip(answers) {
             let answer = match answer {
                 Ok(got) if got.len() == chunk.len() => Ok(got),
-                Ok(got) => Err(RenewError::Unknown(format!("{} outcomes", got.len()))),
+                Ok(got) => {
+                    Err(RenewError::Unknown(format!("unexpected number of results: {}", got.len())))
+                }
                 Err(error) => Err(error),
             };
             for (at, Merged { of, older, .. }) in chunk.iter().enumerate() {

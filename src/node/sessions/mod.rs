@@ -34,7 +34,7 @@ pub use stream::KeepAliveStream;
 pub enum RenewError {
     /// Certainly not in the log: no leader, no quorum, refused for overload, unreachable before it
     /// was sent. The batch is tried again until C5 ends its usefulness.
-    #[error("not proposed: {0}")]
+    #[error("not submitted to the Raft log: {0}")]
     NotProposed(String),
     /// It may be in the log. Clients are told to send anew.
     #[error("the outcome is unknown: {0}")]

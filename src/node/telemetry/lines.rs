@@ -53,7 +53,7 @@ fn write_forever(entries: &Receiver<Entry>, dropped: &AtomicU64, mut to: impl Wr
         if lost > 0 {
             drop(writeln!(
                 to,
-                "{lost} lines of the log were dropped: they could not be written in time"
+                "{lost} log lines were dropped, because they could not be written fast enough"
             ));
         }
     }

@@ -70,18 +70,19 @@ impl Default for TelemetryConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
     /// The directives cannot be read.
-    #[error("the log filter cannot be read")]
+    #[error("the log filter is not valid")]
     Filter(#[from] FilterError),
     /// The endpoint is not one that this build can reach.
     #[error(
-        "the OTLP endpoint {0:?} must begin with http://: put a local collector in front for TLS"
+        "the OTLP endpoint {0:?} must start with http://; for TLS, send traces through a local \
+         collector"
     )]
     Endpoint(String),
     /// The exporter refused its configuration.
-    #[error("the OTLP exporter cannot be built")]
+    #[error("the OTLP exporter cannot be created")]
     Exporter(#[source] opentelemetry_otlp::ExporterBuildError),
     /// Something else set up logging before.
-    #[error("logging is set up already")]
+    #[error("logging is already initialized")]
     Already,
     /// The system refused the thread that writes.
     #[error("the thread that writes the log cannot be started")]

@@ -234,7 +234,7 @@ async fn an_image_taken_during_the_newest_boot_gets_no_vote_either() {
     let old = rig.node(victim).context().clone();
     eventually("the quarantine", || old.admission.quarantine().is_some()).await;
     let why = old.admission.quarantine().unwrap();
-    assert!(why.contains("has promised"), "{why}");
+    assert!(why.contains("had already acknowledged"), "{why}");
     operator
         .put_election(&election("after"), &Default::default(), Default::default())
         .await
@@ -327,5 +327,5 @@ async fn a_node_of_which_a_later_start_is_recorded_stops() {
     let until = tokio::time::Instant::now() + PATIENCE;
     rig.node(leader).context().propose(by, None, &later, until).await.unwrap();
     let why = rig.failed(victim).await;
-    assert!(why.contains("quarantined") && why.contains("went back in time"), "{why}");
+    assert!(why.contains("quarantined") && why.contains("from an older copy"), "{why}");
 }

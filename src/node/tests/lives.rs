@@ -191,7 +191,7 @@ async fn old_nodes_that_are_installed_anew_begin_no_second_cluster_beside_a_surv
     }
     let (first, survivor) = (rig.node(1).context().clone(), rig.node(3).context().clone());
     eventually("the first node to see that there is a cluster", || {
-        first.health.get().body().contains("incarnation 2")
+        first.health.get().body().contains("generation 2")
     })
     .await;
     assert!(!first.consensus.is_initialized().await.unwrap());

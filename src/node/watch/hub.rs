@@ -260,7 +260,10 @@ impl Shared {
             return Err(Ending::Closing.status());
         }
         if inner.index.count() >= self.config.max_watchers {
-            let text = format!("this node serves {} watchers already", self.config.max_watchers);
+            let text = format!(
+                "this coordinator has reached its limit of {} watchers",
+                self.config.max_watchers
+            );
             return Err(status::quota("max_watchers", text));
         }
         inner.index.insert(watcher.clone());
@@ -408,7 +411,10 @@ impl Shared {
             self.leave(watcher);
             let kind = Ending::Slow.as_str();
             self.metrics.watchers_cut_off.get_or_create(&Kind { kind }).inc();
-            tracing::info!(filter = %watcher.filter, "a watcher was too slow and is cut off");
+            tracing::info!(
+                filter = %watcher.filter,
+                "closed a watch stream because its client was reading too slowly"
+            );
         }
     }
 }

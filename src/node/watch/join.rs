@@ -243,12 +243,13 @@ fn unresumable(why: Unresumable) -> Status {
     match why {
         Unresumable::Incarnation => Ending::Incarnation.status(),
         Unresumable::Compacted { oldest } => status::compacted(format!(
-            "what came after this revision is no longer kept, the oldest is {oldest}: begin again"
+            "the changes after this revision are no longer kept (the oldest revision is \
+             {oldest}); restart the watch"
         )),
         Unresumable::Ahead { applied } => {
             let mut refused = status::Refused::of("node_behind");
-            refused.hint = "try another node, or this one a little later".into();
-            let text = format!("this node has applied only up to revision {applied}");
+            refused.hint = "try another coordinator, or retry this one shortly".into();
+            let text = format!("this coordinator has applied only up to revision {applied}");
             refused.into_status(Code::Unavailable, text)
         }
     }

@@ -42,21 +42,24 @@ impl Ending {
         match self {
             Self::Slow => {
                 let mut refused = status::Refused::of(status::rule::SLOW_WATCHER);
-                refused.hint = "go on after the last revision you saw, and read faster".into();
+                refused.hint =
+                    "resume the watch after the last revision you received, and read faster".into();
                 refused.into_status(
                     Code::ResourceExhausted,
-                    "the watcher fell too far behind and was cut off",
+                    "the watch was closed because the client fell too far behind",
                 )
             }
             Self::Compacted => status::compacted(
-                "this node took over a snapshot and cannot tell what lies between: begin again",
+                "this coordinator caught up from a Raft snapshot and does not have the changes in \
+                 between; restart the watch",
             ),
             Self::Incarnation => status::compacted(
-                "a new incarnation of the cluster began, every earlier watch is void: begin again",
+                "the cluster was restored or recovered, which invalidates all earlier watches; \
+                 restart the watch",
             ),
             Self::Closing => status::unavailable(
                 "closing",
-                "this node is shutting down: go on with another one",
+                "this coordinator is shutting down; resume the watch on another coordinator",
                 Duration::ZERO,
             ),
         }

@@ -147,7 +147,8 @@ impl<Ask: Message + Default> Decoder for DecodeAsk<Ask> {
 
     fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Ask>, Status> {
         let bytes = from.copy_to_bytes(from.remaining());
-        let invalid = |error| Status::invalid_argument(format!("the request: {error}"));
+        let invalid =
+            |error| Status::invalid_argument(format!("cannot decode the request: {error}"));
         Ask::decode(bytes).map(Some).map_err(invalid)
     }
 }

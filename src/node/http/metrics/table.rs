@@ -73,139 +73,164 @@ macro_rules! metrics {
 
 metrics! {
     build: Family<Build, Gauge> = "process_build", "info",
-        "Always 1; the labels name the build";
+        "Always 1; the labels identify the build";
     process_resident: Gauge = "process_resident_memory", "bytes",
         "Resident memory of the process";
     process_cpu: GaugeF = "process_cpu", "seconds",
-        "Processor time the process has used since it started, user and system";
+        "User and system CPU time used since the process started";
     process_uptime: GaugeF = "process_uptime", "seconds",
         "Time since the process started";
     process_open_files: Gauge = "process_open_files", "count",
         "Open file descriptors";
 
-    raft_term: Gauge = "raft_term", "number", "Raft term of this node";
+    raft_term: Gauge = "raft_term", "number", "Raft term of this coordinator";
     raft_leader: Gauge = "raft_leader", "number",
-        "Node id of the leader this node knows; 0 is none";
+        "Id of the Raft leader as known to this coordinator; 0 if there is none";
     raft_is_leader: Gauge = "raft_is_leader", "flag",
-        "1 while this node believes to lead; an isolated one still does, so decide nothing by it";
-    raft_last_log: Gauge = "raft_last_log", "index", "Last entry in the log";
-    raft_applied: Gauge = "raft_applied", "index", "Last entry applied";
-    raft_snapshot: Gauge = "raft_snapshot", "index", "Last entry in the newest snapshot";
+        "1 while this coordinator believes it is the Raft leader; an isolated leader still \
+         reports 1, so do not base decisions on it";
+    raft_last_log: Gauge = "raft_last_log", "index", "Index of the last entry in the Raft log";
+    raft_applied: Gauge = "raft_applied", "index", "Index of the last Raft log entry applied";
+    raft_snapshot: Gauge = "raft_snapshot", "index",
+        "Index of the last Raft log entry in the newest snapshot";
     raft_apply_lag: Gauge = "raft_apply_lag", "entries",
-        "Entries in the log that are not applied yet";
+        "Raft log entries that are not applied yet";
     raft_member_lag: Gauge = "raft_slowest_member_lag", "entries",
-        "On the leader: entries that the member furthest behind still lacks";
+        "On the leader: Raft log entries that the slowest coordinator has not yet received";
     raft_quorum_age: GaugeF = "raft_quorum_ack_age", "seconds",
-        "On the leader: time since a quorum last acknowledged it";
-    raft_voters: Gauge = "raft_voters", "count", "Voting members";
-    raft_learners: Gauge = "raft_learners", "count", "Members without a vote";
+        "On the leader: time since a majority of the coordinators last acknowledged it";
+    raft_voters: Gauge = "raft_voters", "count", "Voting coordinators";
+    raft_learners: Gauge = "raft_learners", "count", "Non-voting coordinators (Raft learners)";
     raft_leader_changes: Counter = "raft_leader_changes", "count",
-        "Leaderships this node has seen begin: another leader, or the same one in a new term";
+        "Raft leader changes seen by this coordinator, including the same leader in a new term";
     proposals: Outcomes<Proposed> = "raft_proposals", "count",
-        "Entries proposed for clients and duties of this node by outcome: done, rejected, no_leader, \
-        unknown, overloaded, storage, failed; merged renewals are not among them";
+        "Raft log entries proposed by this coordinator, excluding batched lease renewals, by \
+         outcome: done, rejected, no_leader, unknown, overloaded, storage, failed";
     proposal_seconds: Histogram = "raft_proposal_latency", "seconds",
-        "From one of these proposals to its applied answer, forwarding included";
+        "Time from proposing a Raft log entry until it is applied, including forwarding to the \
+         leader";
     read_index_rounds: Counter = "raft_read_index_rounds", "count",
-        "Rounds in which this node learned a read index; concurrent reads share one";
+        "Raft read index requests completed by this coordinator; concurrent reads share one \
+         request";
     read_index_reads: Counter = "raft_read_index_reads", "count",
-        "Linearizable reads served, those that the node's own clocks need among them";
+        "Linearizable reads served, including the coordinator's internal reads for its lease \
+         timers";
     read_index_seconds: Histogram = "raft_read_index_latency", "seconds",
-        "From such a read's begin to the index it needs having been applied";
+        "Time that a linearizable read waits until this coordinator has applied the entries it \
+         needs";
     state_hash_mismatch: Gauge = "raft_state_hash_mismatch", "flag",
-        "1 if this node's state differs from a peer's at the same index: it stops";
+        "1 if this coordinator's replicated state differs from another's at the same Raft index; \
+         an outvoted coordinator stops";
     quarantined: Gauge = "raft_node_quarantined", "flag",
-        "1 while this node may not vote because its disk went back in time or is not cleared yet";
+        "1 while this coordinator may not vote, because its disk was reverted to an older state \
+         or the other coordinators have not accepted it yet";
 
     wal_appends: Counter = "wal_appends", "count",
-        "Requests to the log that were made durable; those of one group share a flush";
-    wal_bytes: Counter = "wal_written", "bytes", "Bytes written to the log and flushed";
-    wal_fsync_seconds: FlushHistogram = "wal_fsync_latency", "seconds", "Duration of one flush of the log";
+        "Raft log write requests made durable; requests in one batch share an fsync";
+    wal_bytes: Counter = "wal_written", "bytes", "Bytes written and flushed to the Raft log";
+    wal_fsync_seconds: FlushHistogram = "wal_fsync_latency", "seconds",
+        "Duration of one fsync of the Raft log";
     storage_problem: Gauge = "storage_problem", "flag",
-        "1 while the disk refuses writes (full or failing): nothing is acknowledged";
+        "1 while the Raft log cannot be written (disk full or failing); this coordinator then \
+         acknowledges no entries";
 
-    sessions: Gauge = "lease_sessions", "count", "Open sessions";
-    elections: Gauge = "lease_elections", "count", "Elections, held or not";
+    sessions: Gauge = "lease_sessions", "count", "Open client sessions for leader elections";
+    elections: Gauge = "lease_elections", "count",
+        "Client leader elections, with or without a current holder";
     elections_held: Gauge = "lease_elections_held", "count",
-        "Elections with a holder this node believes live, as counted last: 10,000 elections a second";
+        "Client leader elections whose holder this coordinator considers alive; recounted at \
+         10,000 elections per second";
     renewals: Family<Kind, Counter> = "lease_renewals", "count",
-        "Renewals of clients of this node by outcome; a renewal of another client's session is refused \
-        as if the session were gone";
+        "Session renewals from this coordinator's clients, by outcome; renewing another client's \
+         session is refused as if the session had ended";
     renewals_per_tick: RenewalHistogram = "lease_renewals_per_tick", "count",
-        "Renewals that left this node in one tick";
+        "Lease renewals that this coordinator sent in one batch";
     renewals_per_entry: RenewalHistogram = "lease_renewals_per_entry", "count",
-        "On the leader: renewals merged into one log entry";
+        "On the leader: lease renewals merged into one Raft log entry";
     renewals_waiting: Gauge = "lease_renewals_waiting", "count",
-        "Renewals taken from clients and not answered yet";
+        "Lease renewals received from clients and not answered yet";
     keepalive_streams: Gauge = "lease_keepalive_streams", "count", "Open keep-alive streams";
     expiries: Family<Kind, Counter> = "lease_expiries", "count",
-        "What lapsed and was ended by this node while leading: session, grant";
+        "Expired leases that this coordinator ended while it was the leader, by kind: session, \
+         grant";
 
     services: Gauge = "topology_services", "count", "Declared services";
     services_quarantined: Gauge = "topology_services_quarantined", "count",
-        "Services that stand still after a broken invariant or an unreadable entry";
+        "Services that are quarantined (Regent makes no changes to them) after a failed \
+         consistency check or an unreadable Raft log entry";
 
     roles: Family<Kind, Gauge> = "role_services", "count",
-        "Services whose agents were started, by what the log and this node's clocks say: with_primary, \
-        without_primary, held (no lease is known to live, its standbys may acknowledge), fenced, paused, \
-        unprotected, asking (a question waits for approvers)";
+        "Services whose agents have started, by state as this coordinator sees it: with_primary, \
+         without_primary, held (no valid lease is known, but standbys may still acknowledge \
+         commits), fenced, paused, unprotected, asking (waiting for approval)";
     verdicts: Family<Kind, Gauge> = "role_verdicts", "count",
-        "On the leader: services by what it sees of their primary; NoPrimary, or the verdict's name";
+        "On the leader: services by the diagnosed health of their primary; the label is the \
+         diagnosis, or NoPrimary";
     agents: Family<Kind, Gauge> = "agent_instances", "count",
-        "On the leader: instances whose agents were started: heard, silent, armed, weak, quarantined";
+        "On the leader: instances whose agents have started, by state: heard (reporting), silent \
+         (not reporting), armed, weak, quarantined";
     conditions: Family<Kind, Gauge> = "agent_conditions", "count",
-        "On the leader: instances by what impairs them, as their agents say: commits_wait and the like";
+        "On the leader: instances by the problem that their agent reports, such as commits_wait";
     service_writable: Family<OfService, GaugeF> = "service_writable", "flag",
-        "The primary is open, and a test commit has just returned; only on the leader";
+        "On the leader: 1 if the primary accepts clients and a test commit has just succeeded";
     service_unwritable: Family<OfService, GaugeF> = "service_unwritable", "seconds",
-        "For how long writes have been down or unknown";
+        "Time for which the service has not accepted writes, or is not known to accept them";
     service_status: Family<OfService, GaugeF> = "service_status", "number",
-        "The worst problem of the service: 0 none, 1 warning, 2 critical, 3 unknown";
+        "Severity of the service's worst problem: 0 none, 1 warning, 2 critical, 3 unknown";
     service_problem: Family<OfProblem, GaugeF> = "service_problem", "flag",
-        "A problem of the leader's list is open. `planned`: a time of maintenance explains it";
+        "1 for every open problem that the leader reports; the label `planned` marks problems in \
+         a maintenance window";
     service_primary_loss: Family<OfService, GaugeF> = "service_primary_loss", "seconds",
-        "Estimate of the acknowledged commits that would go with the primary; no series if unknown";
+        "Estimated seconds of acknowledged commits that would be lost if the primary failed now; \
+         no series if unknown";
     service_region_loss: Family<OfService, GaugeF> = "service_region_loss", "seconds",
-        "Estimate of the acknowledged commits that would go with the primary's region; no series if unknown";
+        "Estimated seconds of acknowledged commits that would be lost if the primary's region \
+         failed now; no series if unknown";
     service_region_lag: Family<OfService, GaugeF> = "service_region_lag", "seconds",
-        "Lag of the other region that is furthest behind; no series if unknown";
+        "Replication lag of the remote region that is furthest behind; no series if unknown";
     service_rpo: Family<OfService, GaugeF> = "service_rpo", "seconds",
-        "The lag that the policy allows to other regions; no series without a limit or another region";
+        "Replication lag that the policy allows for remote regions; no series if there is no \
+         limit or no remote region";
     service_approvals: Family<OfService, Gauge> = "service_approval", "requests",
         "On the leader: open approval requests of the service or pair";
     service_failovers: Family<OfService, Gauge> = "service_recent", "failovers",
         "On the leader: failovers to another instance within the last hour, except those of drills";
     drill_age: Family<OfService, Gauge> = "drill_age", "seconds",
-        "Time since a drill of the service passed; a service without such a drill has no series";
+        "Time since the service last passed a drill; no series if it has never passed one";
     drills: Family<Kind, Gauge> = "drill_services", "count",
-        "Services by kind: running a drill, due for one by their tier, stranded away from home by one";
+        "Services by drill state: running a drill, due for one according to their tier, or \
+         stranded (a drill left the primary on another instance)";
     windows: Family<Kind, Gauge> = "window_open", "count",
-        "Windows that are open now, by kind: freeze, maintenance";
+        "Change freezes and maintenance windows in effect now, by kind: freeze, maintenance";
     sites: Family<Kind, Gauge> = "pair_sites", "count",
-        "Sites of pairs by their state; also those with a problem, and those that people are asked about";
+        "Sites of two-site pairs by state; also counts the sites that have a problem or wait for \
+         approval";
     agent_lag: Gauge = "agent_worst_replay_lag", "bytes",
-        "On the leader: most WAL that a standby has received and not replayed";
+        "On the leader: largest amount of WAL that any standby has received but not yet replayed";
 
     routes: Family<Kind, Gauge> = "route_services", "count",
-        "Services whose routes have followers at this node: open (an instance takes writes), \
-        closed (none does), held (this node cannot tell, and keeps the last route)";
+        "Services whose routes are watched through this coordinator, by state: open (an instance \
+         accepts writes), closed (none does), held (unknown, so the last route is kept)";
     routers: Family<Kind, Gauge> = "route_routers", "count",
-        "Routers that follow routes at this node, one for each service it follows, by protocol: watch, ads";
+        "Routers that watch routes through this coordinator, counted once per service, by \
+         protocol: watch, ads";
     routers_behind: Family<Kind, Gauge> = "route_routers_behind", "count",
-        "Of those, the ones that have not acknowledged the newest epoch of their service";
+        "Routers that have not yet acknowledged the newest epoch (primary change) of their service";
     route_pushes: Family<Kind, Counter> = "route_pushes", "count",
-        "Messages with news of routes handed to connections, by protocol: watch, ads";
+        "Route updates queued for sending to routers, by protocol: watch, ads";
     route_push_seconds: Histogram = "route_push_latency", "seconds",
-        "From a change of a table, as an entry is applied, to its news being handed to one connection";
+        "Time from applying a route change until the update is queued on a router's connection";
     route_refusals: Family<Kind, Counter> = "route_refusals", "count",
-        "Answers of xDS that a router refused, by kind: cds, eds, lds, rds";
+        "xDS updates that a router rejected, by kind: cds, eds, lds, rds";
 
     watchers: Family<Kind, Gauge> = "watch_watchers", "count",
-        "Open watches: elections, services";
+        "Open watch streams, by kind: elections, services";
     watchers_cut_off: Family<Kind, Counter> = "watch_cut_off_watchers", "count",
-        "Watches ended by this node: slow, compacted, incarnation, closing";
-    watch_changes: Counter = "watch_changes", "count", "Changes handed to the watch hub";
-    watch_deliveries: Counter = "watch_deliveries", "count", "Changes put into watchers' mailboxes";
+        "Watch streams closed by this coordinator, by reason: slow, compacted, incarnation (the \
+         cluster was restored or recovered), closing";
+    watch_changes: Counter = "watch_changes", "count", "State changes published for watch streams";
+    watch_deliveries: Counter = "watch_deliveries", "count",
+        "State changes queued for delivery to individual watch streams";
     watch_ring: Gauge = "watch_ring", "bytes", "Size of the recent changes kept for resuming watches";
 
     notifications_pending: Family<OfReceiver, Gauge> = "notifications", "pending",
@@ -213,35 +238,39 @@ metrics! {
     notifications_oldest: Family<OfReceiver, Gauge> = "notifications_oldest_pending", "seconds",
         "On the leader: age of the oldest pending notification; 0 if there is none";
     notifications_dropped: Family<OfReceiver, Gauge> = "notifications", "dropped",
-        "On the leader: notifications that left the outbox before the receiver accepted them";
+        "On the leader: notifications dropped from the queue before the receiver accepted them";
 
     audit_records: Gauge = "audit_records", "count", "Number of the newest audit record";
     audit_gaps: Gauge = "audit_missing_records", "count",
-        "Records that this node's history lacks and has not fetched yet";
-    audit_bytes: Gauge = "audit_history", "bytes", "Size of the history on disk";
+        "Audit records that are missing on this coordinator and have not been fetched from the \
+         others yet";
+    audit_bytes: Gauge = "audit_history", "bytes", "Size of the audit log on disk";
     audit_rebuilt: Counter = "audit_history_rebuilt", "count",
-        "How often the history could not be opened and was set aside";
+        "Times that the audit log's store could not be opened and was moved aside to be rebuilt";
 
     certificate_leaf: GaugeF = "tls_certificate_expiry", "seconds",
-        "Time until this node's certificate expires; zero once it has";
+        "Time until this coordinator's certificate expires; zero once it has";
     certificate_ca: GaugeF = "tls_ca_expiry", "seconds",
         "Time until the first of the trusted CA certificates expires; zero once it has";
     tls_bundle: Family<Bundle, Gauge> = "tls_bundle", "info",
-        "Always 1; the label is the SHA-256 of the loaded file of authorities";
+        "Always 1; the label is the SHA-256 of the loaded CA bundle";
     tls_reloads: Family<Kind, Counter> = "tls_reloads", "count",
-        "Reloads of certificates by outcome: done, failed (each look at files that are not usable)";
+        "Certificate reloads by outcome: done, failed (counted at every check that finds unusable \
+         files)";
     tls_handshakes_failed: Family<Kind, Counter> = "tls_failed_handshakes", "count",
-        "Handshakes that did not end in a verified identity, by port: grpc, http";
+        "TLS handshakes that failed to verify the client's identity, by port: grpc, http";
     authz_refusals: Family<Refused, Counter> = "authz_refusals", "count",
-        "Calls refused because the caller's role lacks the right";
+        "Calls refused because the caller does not have the required permission";
     connections: Family<Kind, Gauge> = "rpc_connections", "count", "Open connections: grpc, http";
     requests: Outcomes<Answered> = "rpc_requests", "count",
-        "Calls of clients by outcome: ok, refused, error, abandoned; a stream counts when it begins";
+        "Client calls by outcome: ok, refused, error, abandoned; a stream is counted when it \
+         starts";
     dns_questions: Outcomes<Named> = "dns_questions", "count",
-        "Messages on the port for DNS by what became of them: answered, no_data, no_name, not_here, \
-        refused, malformed, not_implemented, bad_version, dropped";
+        "DNS queries by outcome: answered, no_data, no_name, not_here, refused, malformed, \
+         not_implemented, bad_version, dropped";
     clock_skew: GaugeF = "clock_rate_difference", "ppm",
-        "Largest difference of clock rates to a peer measured lately; alarm above 0.2 %, abstain above 1 %";
+        "Largest recently measured difference between this coordinator's clock rate and \
+         another's; above 0.2 % it raises an alarm, and above 1 % it stops expiring leases";
 }
 
 impl Default for Metrics {

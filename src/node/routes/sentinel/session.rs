@@ -13,8 +13,10 @@ const SWITCH: &str = "+switch-master";
 /// Sentinel has some forty channels.
 const MAX_SUBSCRIPTIONS: usize = 64;
 const NO_MASTER: Value = Error("ERR No such master with that name");
-const NO_PRIMARY: Value = Error("ERR this node knows no primary of the service now; try again");
-const UNKNOWN: Value = Error("ERR unknown command; Regent answers only Sentinel's discovery");
+const NO_PRIMARY: Value =
+    Error("ERR this coordinator does not currently know the service's primary; try again");
+const UNKNOWN: Value =
+    Error("ERR unknown command; Regent supports only Sentinel's discovery commands");
 
 /// The routes of this node.
 pub(super) trait Source {

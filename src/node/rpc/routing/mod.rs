@@ -74,12 +74,21 @@ impl RoutingService for RoutingHandler {
         let state = self.0.state.read();
         let newest = state.route_epoch(&service);
         if epoch > newest || applied.1 > state.revision() {
-            let fix = "acknowledge what this node sent";
-            return Err(Invalid::new("revision", "this node has not seen it", fix).into());
+            let fix = "acknowledge only a revision that this coordinator sent";
+            return Err(Invalid::new(
+                "revision",
+                "this coordinator has not seen that revision or epoch",
+                fix,
+            )
+            .into());
         }
         if !self.0.routers.applied(&service, (&who.0, &who.1), applied) {
-            let why = format!("{} {:?} does not follow {service} at this node", who.0, who.1);
-            let hint = "acknowledge at the node that the routes came from, under the watch's name";
+            let why = format!(
+                "{} {:?} is not watching the routes of {service} on this coordinator",
+                who.0, who.1
+            );
+            let hint = "send the acknowledgement to the coordinator that sent the routes, with \
+                        the router name used for the watch";
             return Err(status::refused("not_following", why, hint));
         }
         Ok(Response::new(v1::AckRoutesResponse { stamp: Some(self.0.stamp(&state, 0)) }))

@@ -119,7 +119,8 @@ impl Watching {
                 return Poll::Ready(Err(no_service(self.audience.service())));
             }
             Poll::Ready(None) => {
-                let (why, after) = ("this node is stopping", crate::error_status::RETRY_AFTER);
+                let (why, after) =
+                    ("this coordinator is stopping", crate::error_status::RETRY_AFTER);
                 return Poll::Ready(Err(status::unavailable(status::rule::NOT_READY, why, after)));
             }
             Poll::Pending => {}
