@@ -40,7 +40,9 @@ impl SqlError {
     pub fn words(&self) -> String {
         let source = match self {
             Self::Connect(source) | Self::Statement { source, .. } => source,
-            Self::NoPassword(source) => return format!("the agent has no password: {source}"),
+            Self::NoPassword(source) => {
+                return format!("the agent cannot read its database password: {source}");
+            }
             other => return other.to_string(),
         };
         let Some(error) = source.as_db_error() else {

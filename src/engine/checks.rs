@@ -16,7 +16,7 @@ pub struct Demand {
 impl fmt::Display for Demand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { setting, has, needs } = self;
-        write!(f, "{setting} = {has} where {needs} is needed")
+        write!(f, "{setting} is {has} but must be at least {needs}")
     }
 }
 
@@ -58,7 +58,7 @@ impl fmt::Display for Pending {
         let Self { name, now, then, unit, .. } = self;
         let unit = if unit.is_empty() { String::new() } else { format!(" x {unit}") };
         let [now, then] = [now, then].map(|it| if it.is_empty() { "empty" } else { it });
-        write!(f, "{name} is {now}{unit}, and {then}{unit} after a restart")
+        write!(f, "{name} is {now}{unit} now, and will be {then}{unit} after a restart")
     }
 }
 

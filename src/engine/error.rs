@@ -21,16 +21,21 @@ pub enum DiskError {
         source: io::Error,
     },
     /// A standby runs on the directory that the agent did not start.
-    #[error("PostgreSQL (pid {0}) was started without Regent, and may still stream: stop it")]
+    #[error(
+        "PostgreSQL (pid {0}) was started without Regent and may still be replicating; stop it"
+    )]
     ForeignStandby(i32),
     /// Another program listens where the agent logs in.
     #[error(
-        "postgres.port: {0} is in use by another server at 127.0.0.1, where the agent logs in; give \
-         this instance a port of its own"
+        "postgres.port: another server already uses port {0} on 127.0.0.1, where the agent \
+         connects; give this instance its own port"
     )]
     PortInUse(u16),
     /// A program of the server is missing.
-    #[error("{program} was not found in {}; install the server's package", places.join(", "))]
+    #[error(
+        "{program} was not found in {}; install the PostgreSQL server package",
+        places.join(", ")
+    )]
     NoProgram {
         /// Its name.
         program: String,
@@ -42,8 +47,9 @@ pub enum DiskError {
     Version(String),
     /// The programs are newer than the tested versions, and the configuration does not allow them.
     #[error(
-        "PostgreSQL {version} in {} is newer than the versions that this release is tested with; install \
-         version {} or older, or set postgres.allow_untested_version = {version} in the agent's file",
+        "PostgreSQL {version} in {} is newer than the versions that this release is tested with; \
+         install version {} or older, or set postgres.allow_untested_version = {version} in the \
+         agent's config file",
         bin.display(),
         regent_core::spec::TESTED_POSTGRES.end()
     )]
@@ -54,7 +60,8 @@ pub enum DiskError {
         bin: PathBuf,
     },
     /// The data directory and the programs do not fit together.
-    #[error("the data is of version {data}, the programs in {} are of {programs}", bin.display())]
+    #[error("the data directory is from PostgreSQL {data}, but the programs in {} are version \
+         {programs}", bin.display())]
     OtherVersion {
         /// Version of the data.
         data: u32,
@@ -64,10 +71,10 @@ pub enum DiskError {
         bin: PathBuf,
     },
     /// A user to run as does not exist.
-    #[error("there is no user {0:?}")]
+    #[error("operating system user {0:?} does not exist")]
     NoUser(String),
     /// A file does not have the form it must have.
-    #[error("{what} in {} cannot be understood", path.display())]
+    #[error("cannot parse {what} in {}", path.display())]
     Unreadable {
         /// What was looked for.
         what: String,
@@ -75,13 +82,19 @@ pub enum DiskError {
         path: PathBuf,
     },
     /// A start as a primary was asked for, and the directory has not left recovery.
-    #[error("this instance has not finished a promotion, so it starts only as a standby")]
+    #[error("this instance has not completed a promotion, so it can only start as a standby")]
     NotPromoted,
     /// A promotion was begun here before, and its number may not be taken twice.
-    #[error("timeline {0} was begun here already; another grant is needed")]
+    #[error(
+        "an earlier promotion of this instance already created timeline {0}; the coordinators \
+         must order a new promotion"
+    )]
     TimelineMade(u32),
     /// The timeline to begin is so high that no instance can have come near it: a report was wrong.
-    #[error("timeline {least} is too far from {own}, where this instance is")]
+    #[error(
+        "refusing to start timeline {least}: it is implausibly far ahead of this instance's \
+         timeline {own}"
+    )]
     TimelineFar {
         /// The newest one here.
         own: u32,
@@ -99,7 +112,7 @@ pub enum DiskError {
         last_lines: String,
     },
     /// A program did not end in time.
-    #[error("{program} did not end within {after:?}")]
+    #[error("{program} did not finish within {after:?}")]
     ProgramTimedOut {
         /// Its name.
         program: String,
@@ -107,10 +120,15 @@ pub enum DiskError {
         after: Duration,
     },
     /// A rewind was interrupted here: only a clone may follow.
-    #[error("an interrupted {0} left this directory unusable; it needs a clone")]
+    #[error(
+        "an interrupted {0} left the data directory unusable; the instance must be cloned again"
+    )]
     Quarantined(String),
     /// The cluster was never adopted, or Regent released it.
-    #[error("{} is not Regent's: nothing of it is started; `regent agent adopt` first", .0.display())]
+    #[error(
+        "{} is not managed by Regent, so PostgreSQL is not started; run `regent agent adopt` first",
+        .0.display()
+    )]
     NotAdopted(PathBuf),
     /// A setting of the caller makes no sense.
     #[error("{0}")]
@@ -121,10 +139,10 @@ pub enum DiskError {
 #[derive(Debug, thiserror::Error)]
 pub enum SqlError {
     /// A host of an outside primary has failed a question.
-    #[error("the source: {0}")]
+    #[error("request to the source server failed: {0}")]
     Source(std::io::Error),
     /// No session could be opened.
-    #[error("cannot open a session")]
+    #[error("cannot connect to PostgreSQL")]
     Connect(#[source] tokio_postgres::Error),
     /// A statement failed.
     #[error("cannot {what}")]
@@ -136,19 +154,24 @@ pub enum SqlError {
         source: tokio_postgres::Error,
     },
     /// No answer in time.
-    #[error("no answer in time: {0}")]
+    #[error("timed out while trying to {0}")]
     TimedOut(&'static str),
     /// The server hides values from the agent's role: it lacks `pg_monitor`.
-    #[error("the agent's role may not see {0}; grant it pg_monitor")]
+    #[error(
+        "PostgreSQL did not return an expected value ({0}); grant pg_monitor to the agent's role"
+    )]
     Hidden(&'static str),
     /// The source of a comparison or a copy is still in recovery.
-    #[error("the source is no primary yet")]
+    #[error("the source server is still in recovery, and is not a primary yet")]
     NoPrimaryYet,
     /// The agent has logged in to the server of another data directory.
-    #[error("postgres.port is in use by another server, whose data is in {}", .0.display())]
+    #[error(
+        "postgres.port is in use by another PostgreSQL server, whose data directory is {}",
+        .0.display()
+    )]
     OtherServer(PathBuf),
     /// The server answers, and the agent has no password to log in with.
-    #[error("the server answers, and no password for it can be read")]
+    #[error("PostgreSQL is responding, but the agent cannot read its password to log in")]
     NoPassword(#[source] DiskError),
     /// The password or another file could not be read.
     #[error(transparent)]
@@ -167,10 +190,10 @@ pub enum CommitError {
         message: String,
     },
     /// It did not return in time; it goes on waiting.
-    #[error("the commit did not return in time")]
+    #[error("the commit did not complete in time")]
     TimedOut,
     /// An earlier one still waits, and no second one is started.
-    #[error("an earlier commit still waits")]
+    #[error("an earlier commit is still waiting")]
     StillWaiting,
     /// It failed.
     #[error(transparent)]
@@ -190,10 +213,10 @@ pub enum ChangeError {
     #[error(transparent)]
     Commit(#[from] CommitError),
     /// The server could not be reloaded, or one of its processes not be ended.
-    #[error("cannot signal the server")]
+    #[error("cannot send a signal to PostgreSQL")]
     Signal(#[source] io::Error),
     /// It did not happen in time. What is on disk stays.
-    #[error("not in time: {0}")]
+    #[error("timed out waiting for {0}")]
     TimedOut(&'static str),
     /// The server is not in recovery.
     #[error("the server is not in recovery")]
@@ -202,19 +225,20 @@ pub enum ChangeError {
     #[error("the server is in recovery")]
     InRecovery,
     /// Clients could get in before the epoch is written.
-    #[error("clients are let in; close them before a promotion")]
+    #[error("cannot promote this instance while it accepts client connections")]
     ClientsOpen,
     /// The server has paused replay, and would end if that was resumed: it must be started again, with
     /// higher settings.
-    #[error("replay needs a start with higher settings: {0}")]
+    #[error("WAL replay cannot continue until PostgreSQL is restarted with higher settings: {0}")]
     SettingsTooLow(String),
     /// The next upstream did not say which WAL it has.
-    #[error("cannot ask the upstream for its history: {0}")]
+    #[error("cannot get the timeline history from the upstream server: {0}")]
     Upstream(io::Error),
     /// The server has ended its replay before the end of the WAL on its disk.
     #[error(
-        "replay ends at {replayed}, but the disk has WAL at {record} on timeline {timeline}. A promotion \
-         would lose it: read the server's log for the cause, and restart this instance"
+        "WAL replay stopped at {replayed}, but the disk has more WAL at {record} on timeline \
+         {timeline}, which a promotion would lose. Check PostgreSQL's log for the cause, and \
+         restart this instance"
     )]
     NotReplayed {
         /// Where replay has ended.
@@ -225,7 +249,10 @@ pub enum ChangeError {
         timeline: u32,
     },
     /// The server still follows an upstream.
-    #[error("the server still has an upstream; detach it first")]
+    #[error(
+        "the standby is still configured to stream from an upstream server; it must be detached \
+         first"
+    )]
     NotDetached,
 }
 
@@ -239,7 +266,7 @@ pub enum RebuildError {
     #[error("{} is not empty", .0.display())]
     NotEmpty(PathBuf),
     /// The directory has content that Regent does not recognise as its own.
-    #[error("nothing is replaced, because {} {why}", dir.display())]
+    #[error("refusing to replace the data directory, because {} {why}", dir.display())]
     NotOurs {
         /// The data directory.
         dir: PathBuf,
@@ -259,12 +286,13 @@ pub enum RebuildError {
     CannotAdopt(Vec<String>),
     /// No rewind is possible: neither hint bits are logged nor do pages have checksums, or the
     /// histories share nothing.
-    #[error("a rewind is not possible: {0}; clone instead")]
+    #[error("pg_rewind cannot be used: {0}; the instance must be cloned instead")]
     CannotRewind(String),
     /// A disk has no room for the copy.
     #[error(
-        "{} has no room: the copy needs {needs_mib} MiB, {free_mib} MiB are free, and {lacks_mib} MiB are \
-         missing even without the old copy; make room or use a larger disk", dir.display()
+        "not enough disk space in {}: the clone needs {needs_mib} MiB and {free_mib} MiB are \
+         free. Even without the old data, {lacks_mib} MiB more are needed; free up space or use a \
+         larger disk", dir.display()
     )]
     NoRoom {
         /// A directory on that disk.
@@ -278,9 +306,9 @@ pub enum RebuildError {
     },
     /// The copy fits only if the old one goes first, and that may be the last one beside the source.
     #[error(
-        "the new copy needs {needs_mib} MiB, and {free_mib} MiB are free: the old copy in {} would \
-         have to be removed first, and no other standby has the data; make room, or allow it with \
-         `regent reinit SERVICE INSTANCE --discard`", dir.display()
+        "the clone needs {needs_mib} MiB, but only {free_mib} MiB are free. The old data in {} \
+         would have to be deleted first, and no other standby has the data; free up space, or \
+         allow the deletion with `regent reinit SERVICE INSTANCE --discard`", dir.display()
     )]
     LastCopy {
         /// The data directory.
@@ -292,8 +320,8 @@ pub enum RebuildError {
     },
     /// A tablespace of the source has no place on this host.
     #[error(
-        "the tablespace {space} has no place here: create {}, or name another directory in \
-         postgres.tablespaces", dir.display()
+        "tablespace {space} has no directory on this host: create {}, or specify another \
+         directory in postgres.tablespaces", dir.display()
     )]
     NoPlace {
         /// Its name.
@@ -302,7 +330,10 @@ pub enum RebuildError {
         dir: PathBuf,
     },
     /// No byte came for too long.
-    #[error("the copy stood still for {after:?} after {} MiB, and was aborted", bytes >> 20)]
+    #[error(
+        "the clone was aborted because it made no progress for {after:?} after copying {} MiB",
+        bytes >> 20
+    )]
     Stalled {
         /// What had come.
         bytes: u64,
@@ -310,7 +341,7 @@ pub enum RebuildError {
         after: Duration,
     },
     /// The primary could not be moved out of the segment of its fork (D16).
-    #[error("cannot let the primary begin a new WAL segment")]
+    #[error("cannot make the primary switch to a new WAL segment")]
     NoNewSegment(#[source] io::Error),
     /// The source did not answer.
     #[error(transparent)]

@@ -29,8 +29,8 @@ pub(crate) const RELAYED: &str = "regent:relayed:";
 /// Why a text cannot name a member of a synchronous set.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{0:?} cannot name a member: 1 to {MAX_MEMBER_BYTES} of a-z, A-Z, 0-9, '.', '_', '-', '/', ':', \
-     not {NOBODY:?}"
+    "{0:?} is not a valid instance name: use 1 to {MAX_MEMBER_BYTES} characters from a-z, A-Z, \
+     0-9, '.', '_', '-', '/', ':'; {NOBODY:?} is reserved"
 )]
 pub struct NotAMemberName(pub String);
 

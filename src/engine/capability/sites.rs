@@ -19,7 +19,7 @@ pub enum SiteError {
     #[error(transparent)]
     Disk(#[from] DiskError),
     /// The other site's primary.
-    #[error("the other site, at {address}: {why}")]
+    #[error("request to the other site's primary at {address} failed: {why}")]
     Source {
         /// Where it is.
         address: String,
@@ -27,7 +27,7 @@ pub enum SiteError {
         why: io::Error,
     },
     /// The wait for the sync set was cut short, so the commit proves nothing.
-    #[error("a commit returned with a warning: {0}")]
+    #[error("a commit returned a warning, so it may not have reached the standbys: {0}")]
     Warned(String),
     /// People have to mend something first.
     #[error("{0}")]

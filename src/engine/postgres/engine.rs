@@ -223,7 +223,7 @@ impl Engine for Postgres {
         let link = self.checkpoints.link(&self.options, by).await?;
         timeout_at(by, checkpoint::write(&link, self.programs().version))
             .await
-            .map_err(|_| SqlError::TimedOut("a checkpoint"))?
+            .map_err(|_| SqlError::TimedOut("run a checkpoint"))?
     }
 
     async fn clean_stop(&self) -> Result<Option<CleanStop>, DiskError> {

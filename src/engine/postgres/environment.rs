@@ -66,7 +66,7 @@ impl Environment {
             match left.checked_sub(name.len() + value.len()) {
                 Some(rest) => (left, _) = (rest, all.insert(name, value)),
                 None => {
-                    tracing::warn!(?name, "the environment is too large; leaving a variable out")
+                    tracing::warn!(?name, "the environment is too large; omitting this variable")
                 }
             }
         }

@@ -179,7 +179,7 @@ pub(crate) async fn open_all(pg: &Postgres, by: Instant) -> Result<(), SqlError>
         let opened = lane.open(&pg.options, by).await;
         outcome = outcome.and(opened.map_err(|error| match error {
             CommitError::Sql(error) => error,
-            _ => SqlError::TimedOut("a session for commits"),
+            _ => SqlError::TimedOut("open a session for the agent's commits"),
         }));
     }
     outcome

@@ -151,7 +151,7 @@ impl Catalog {
         let parts =
             self.unreadable.iter().map(|it| format!("a part of the archive cannot be read: {it}"));
         parts
-            .chain(self.warnings.iter().map(|it| format!("the backup program warns: {it}")))
+            .chain(self.warnings.iter().map(|it| format!("warning from the backup program: {it}")))
             .collect()
     }
 

@@ -101,26 +101,33 @@ impl Postgres {
             let bench = Bench { dir, archive, usual: &self.options, programs };
             Ok((bench.make("first").await?, bench))
         };
-        let (system, it) = rule("the test has a cluster of its own", &passed, begun).await?;
-        rule("`check` passes, and `list` finds a new archive empty", &passed, it.begins_empty())
-            .await?;
+        let (system, it) =
+            rule("a temporary PostgreSQL cluster starts for the test", &passed, begun).await?;
+        rule(
+            "`check` succeeds, and `list` shows a new archive as empty",
+            &passed,
+            it.begins_empty(),
+        )
+        .await?;
         rule("`prepare` can be repeated", &passed, it.prepares("first")).await?;
-        let listed = "`list` has a new `backup`, with its system, time and positions";
+        let listed = "`list` shows a new `backup` with its system identifier, time and LSNs";
         let backup = rule(listed, &passed, it.backs_up("first", system)).await?;
         let last =
-            rule("`list` has each segment of `archive`", &passed, it.archives(&backup)).await?;
-        let twice = "`archive` takes a file twice, and refuses another content";
+            rule("`list` shows every segment stored by `archive`", &passed, it.archives(&backup))
+                .await?;
+        let twice = "`archive` accepts the same file twice, but rejects different content";
         rule(twice, &passed, it.keeps_the_first(&last)).await?;
         rule(
-            "`fetch` gives the stored bytes, and fails without a file",
+            "`fetch` returns the stored bytes, and fails for a missing file",
             &passed,
             it.fetches(&last),
         )
         .await?;
         rule("`restore` and the fetched WAL bring the rows back", &passed, it.restores(&backup))
             .await?;
-        rule("`list` has the history of a new timeline", &passed, it.lists_history(system)).await?;
-        let heir = "the system of an upgrade gets backups, and the old one stays readable";
+        rule("`list` shows the history file of a new timeline", &passed, it.lists_history(system))
+            .await?;
+        let heir = "backups work after a major upgrade, and the old archive stays readable";
         rule(heir, &passed, it.takes_a_second_system(&backup, &last)).await
     }
 }
@@ -173,7 +180,10 @@ impl Bench<'_> {
     fn log(&self) -> String {
         let log = fs::read_to_string(self.dir.join("log")).unwrap_or_default();
         let last: Vec<_> = log.lines().rev().take(6).collect();
-        format!("the server's log ends:\n{}", last.into_iter().rev().collect::<Vec<_>>().join("\n"))
+        format!(
+            "last lines of PostgreSQL's log:\n{}",
+            last.into_iter().rev().collect::<Vec<_>>().join("\n")
+        )
     }
 
     async fn control(&self, cluster: &str, verb: &str) -> Tried {
@@ -218,13 +228,13 @@ impl Bench<'_> {
 
     async fn position(&self) -> Tried<Lsn> {
         let text = self.sql("SELECT pg_current_wal_insert_lsn()").await?;
-        text.parse().map_err(|_| Seen(format!("{text} is no WAL position")))
+        text.parse().map_err(|_| Seen(format!("{text} is not a valid LSN")))
     }
 
     async fn begins_empty(&self) -> Tried {
         self.verb("first", &["check".as_ref()]).await?;
-        let has_some =
-            "the archive has data: the program must keep one archive for each REGENT_SERVICE";
+        let has_some = "the archive is not empty: the program must keep a separate archive for \
+            each REGENT_SERVICE";
         demand(self.list().await?.systems().is_empty(), has_some)
     }
 
@@ -242,22 +252,42 @@ impl Bench<'_> {
         let (after, ended) = (self.position().await?, now()?);
         let catalog = self.list().await?;
         let found = catalog.backups.iter().find(|it| it.system == system).cloned();
-        let it = found.ok_or(Seen(format!("no backup of the system {system} is listed")))?;
+        let it =
+            found.ok_or(Seen(format!("no backup with system identifier {system} is listed")))?;
         let version = self.programs.version;
-        demand(it.version == version, format!("the version is {}, and not {version}", it.version))?;
+        demand(
+            it.version == version,
+            format!("the listed version is {}, but should be {version}", it.version),
+        )?;
         let is_timely = (began - 1_000..ended + BACKUP_SLACK_MS).contains(&it.ended.0);
         demand(
             is_timely,
-            format!("the time is {}, and not near {}", it.ended.0 / 1_000, ended / 1_000),
+            format!(
+                "the listed time is {}, but should be close to {}",
+                it.ended.0 / 1_000,
+                ended / 1_000
+            ),
         )?;
         let are_inside = before <= it.start && it.start <= it.stop && it.stop <= after;
         demand(
             are_inside,
-            format!("{} to {} lies outside {before} to {after}", it.start, it.stop),
+            format!(
+                "the listed LSN range {} to {} is outside {before} to {after}",
+                it.start, it.stop
+            ),
         )?;
-        demand(it.segment_bytes(None).is_some(), "the first segment does not hold the start")?;
-        demand(it.space_count == 0, "it counts a tablespace, and the cluster has none")?;
-        demand(it.bytes > 10 << 20, format!("{} bytes are less than a restore needs", it.bytes))?;
+        demand(
+            it.segment_bytes(None).is_some(),
+            "the listed first WAL segment does not contain the backup's start LSN",
+        )?;
+        demand(
+            it.space_count == 0,
+            "the backup is listed with a tablespace, but the cluster has none",
+        )?;
+        demand(
+            it.bytes > 10 << 20,
+            format!("the listed size of {} bytes is less than a restore needs", it.bytes),
+        )?;
         demand(
             catalog.has(system, &it.first_segment),
             "`backup` ended before its WAL was archived",
@@ -271,10 +301,11 @@ impl Bench<'_> {
         let (last, catalog) = (self.switch().await?, self.list().await?);
         let names = self.sql("SELECT name FROM pg_ls_waldir() WHERE length(name) = 24").await?;
         for name in names.lines().filter(|name| (&*backup.first_segment..=&*last).contains(name)) {
-            let at =
-                catalog.archived_at(backup.system, name).ok_or(Seen(format!("it lacks {name}")))?;
+            let at = catalog
+                .archived_at(backup.system, name)
+                .ok_or(Seen(format!("`list` does not show {name}")))?;
             let is_timely = at.0.abs_diff(backup.ended.0) < SHORT.as_millis() as u64;
-            demand(is_timely, format!("{name} has the time {}", at.0 / 1_000))?;
+            demand(is_timely, format!("{name} is listed with the wrong time {}", at.0 / 1_000))?;
         }
         Ok(last)
     }
@@ -290,13 +321,16 @@ impl Bench<'_> {
         bytes.iter_mut().rev().take(1).for_each(|byte| *byte ^= 1);
         self.write(&other, &bytes)?;
         let is_refused = self.verb("first", &["archive".as_ref(), other.as_ref()]).await.is_err();
-        demand(is_refused, "it has taken a changed copy of an archived segment")
+        demand(is_refused, "`archive` accepted a modified copy of an archived segment")
     }
 
     async fn fetches(&self, name: &str) -> Tried {
         let (options, to) = (self.options("first"), self.dir.join("fetched"));
         self.archive.fetch(&options, self.programs, name, &to).await?;
-        demand(fs::read(&to)? == fs::read(self.segment(name))?, format!("{name} has changed"))?;
+        demand(
+            fs::read(&to)? == fs::read(self.segment(name))?,
+            format!("the content of {name} has changed in the archive"),
+        )?;
         fs::remove_file(&to)?;
         // A standby archives the end of its old timeline under such a name.
         let (missing, partial) =
@@ -306,7 +340,7 @@ impl Bench<'_> {
         let is_refused = self.archive.fetch(&options, self.programs, missing, &to).await.is_err();
         demand(
             is_refused,
-            format!("it has given {missing}, of which the archive has only a .partial file"),
+            format!("`fetch` returned {missing}, although the archive has only its .partial file"),
         )
     }
 
@@ -315,27 +349,39 @@ impl Bench<'_> {
         let data = self.dir.join("restored");
         run(self.programs, "/bin/mkdir", &["-m700".as_ref(), data.as_ref()]).await?;
         self.archive.restore(&self.options("restored"), self.programs, &backup.id).await?;
-        demand(data.join("backup_label").exists(), "the directory has no backup_label")?;
+        demand(data.join("backup_label").exists(), "the restored directory has no backup_label")?;
         let automatic = fs::read_to_string(data.join("postgresql.auto.conf")).unwrap_or_default();
         // Regent writes `recovery.signal` itself.
         let has_signal = data.join("standby.signal").exists();
         let has_setting = automatic.contains("recovery_") || automatic.contains("restore_command");
-        demand(!has_signal && !has_setting, "it has written settings for recovery")?;
+        demand(
+            !has_signal && !has_setting,
+            "`restore` must not write recovery settings, but it did",
+        )?;
         self.write(&data.join("recovery.signal"), b"")?;
         self.control("restored", "start").await?;
-        self.until("SELECT NOT pg_is_in_recovery()", "the recovery does not end").await?;
+        self.until(
+            "SELECT NOT pg_is_in_recovery()",
+            "recovery of the restored data does not finish",
+        )
+        .await?;
         demand(
             self.sql("SELECT count(*) FROM t").await? == "2",
-            "a row from after the backup is missing",
+            "a row written after the backup is missing",
         )
     }
 
     async fn lists_history(&self, system: u64) -> Tried {
         self.switch().await?;
         let catalog = self.list().await?;
-        let line =
-            catalog.histories.get(&(system, 2)).ok_or(Seen("it lacks 00000002.history".into()))?;
-        demand(line.ancestors.len() == 1, "the text of 00000002.history has no fork")
+        let line = catalog
+            .histories
+            .get(&(system, 2))
+            .ok_or(Seen("`list` does not show 00000002.history".into()))?;
+        demand(
+            line.ancestors.len() == 1,
+            "the listed text of 00000002.history does not show exactly one timeline switch",
+        )
     }
 
     async fn takes_a_second_system(&self, old: &Backup, last: &str) -> Tried {
@@ -350,7 +396,7 @@ impl Bench<'_> {
             self.archive.fetch(&self.options("first"), self.programs, last, &to).await?;
             demand(
                 fs::read(to)? == fs::read(self.segment(last))?,
-                format!("{last} is another one"),
+                format!("the fetched {last} differs from the original"),
             )?;
         }
         Ok(())

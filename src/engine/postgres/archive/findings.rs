@@ -89,7 +89,8 @@ impl Postgres {
         let service = escape_literal(&self.archive()?.service);
         let read = async {
             let by = Instant::now() + QUESTION;
-            let (link, what) = (self.monitor(by).await?, "read the archive's foreign timelines");
+            let (link, what) =
+                (self.monitor(by).await?, "read which timelines other servers have archived");
             let sql = "SELECT to_regclass('regent.archive_timeline') IS NOT NULL AS is_there";
             let mut findings = Findings::new();
             if !get::<bool>(&link.row(what, sql, by).await?, "is_there")? {
@@ -211,7 +212,7 @@ impl Postgres {
             THEN pg_walfile_name(pg_current_wal_insert_lsn()) END AS name";
         let by = Instant::now() + QUESTION;
         let row =
-            self.monitor(by).await.ok()?.row("read the present segment", sql, by).await.ok()?;
+            self.monitor(by).await.ok()?.row("read the current WAL segment", sql, by).await.ok()?;
         let unfinished = get::<Option<String>>(&row, "name").ok()??;
         if timeline_of(&unfinished) != Some(live.timeline) {
             return None;

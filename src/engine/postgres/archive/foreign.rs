@@ -182,8 +182,8 @@ impl Catalog {
     pub(super) fn describe_findings(&self, live: &Live, findings: &Findings) -> Option<String> {
         if findings.get(&live.timeline).is_some_and(|it| it.conflict_from.is_some()) {
             return Some(format!(
-                "another server has archived different WAL on the primary's timeline {}, so new commits \
-                 cannot be archived. Run `regent switchover` to begin a new timeline",
+                "another server has archived different WAL on the primary's timeline {}, so new \
+                 commits cannot be archived. Run `regent switchover` to start a new timeline",
                 live.timeline
             ));
         }
@@ -194,8 +194,8 @@ impl Catalog {
         let (timeline, finding) = open.max_by_key(|(_, it)| it.conflict_from.is_some())?;
         Some(match finding.conflict_from {
             Some(_) => format!(
-                "the archive has another server's WAL in place of this service's on timeline {timeline}, \
-                 so the service's commits of that time cannot be restored"
+                "on timeline {timeline}, the archive contains another server's WAL instead of \
+                 this service's, so the service's commits from that period cannot be restored"
             ),
             None => format!(
                 "another server, such as a restored copy, has written timeline {timeline} into this \
@@ -223,8 +223,8 @@ impl Catalog {
 pub(super) fn refuse(route: &mut Route, conflicts: &Conflicts) -> Result<(), String> {
     end_before(route, conflicts, |name| {
         format!(
-            "the archive has another server's WAL in place of the segment {name}. Choose an earlier \
-             time, or a time after a later backup"
+            "WAL segment {name} in the archive was written by another server. Choose an earlier \
+             target time, or a time after a later backup"
         )
     })
 }
@@ -241,8 +241,8 @@ pub(super) fn refuse_timelines(route: &mut Route, findings: &Findings) -> Result
     }
     end_before(route, &others, |_| {
         format!(
-            "this time lies on timeline {timeline}, which another server has written. Choose a history \
-             with --timeline"
+            "the target time is on timeline {timeline}, which another server wrote. Choose a \
+             timeline with --timeline"
         )
     })
 }

@@ -49,7 +49,10 @@ fn a_copy_that_outlives_the_service_is_not_chosen_without_asking() {
     for (text, to_s) in [(&both, None), (&both, Some(625)), (&stopped_copy, None)] {
         for own in [None, Some(live(3, "1 0/5000100"))] {
             let question = route(text, to_s, own.as_ref()).expect_err("two servers ran");
-            assert!(question.starts_with("two histories went on at the same time"), "{question}");
+            assert!(
+                question.starts_with("two timelines were being written at the same time"),
+                "{question}"
+            );
         }
     }
 }
@@ -77,7 +80,10 @@ fn nor_is_it_if_the_service_stopped_right_after_the_copy_was_set_up() {
     let found = restored("591 591 591 591 592");
     assert!(found.as_ref().is_ok_and(|it| it.starts_with("one on 4")), "{found:?}");
     let question = restored("591 610 620 630 640").expect_err("it ran on before its restart");
-    assert!(question.starts_with("two histories went on at the same time"), "{question}");
+    assert!(
+        question.starts_with("two timelines were being written at the same time"),
+        "{question}"
+    );
 }
 
 #[test]
@@ -177,7 +183,7 @@ fn the_last_commits_of_a_replaced_primary_are_not_taken_for_a_second_service() {
             (list("stop 3@345 350", 1_000), "a promoted copy beside a service that went on"),
         ] {
             let question = route(&list, to_s, None).expect_err(what);
-            assert!(question.starts_with("two histories went on"), "{what}: {question}");
+            assert!(question.starts_with("two timelines were being written"), "{what}: {question}");
         }
     }
 }
@@ -186,7 +192,9 @@ fn the_last_commits_of_a_replaced_primary_are_not_taken_for_a_second_service() {
 fn a_promoted_copy_does_not_pass_for_a_failover_while_the_service_may_be_running() {
     let copy = FAILOVER.replace("stop 350", "stop 3@345 350");
     let both = format!("{copy}\nwal 7 000000010000000000000005 560 310 340 550");
-    assert!(route(&both, None, None).expect_err("40 s").starts_with("two histories went on"));
+    assert!(
+        route(&both, None, None).expect_err("40 s").starts_with("two timelines were being written")
+    );
     let later = both.replace("490 590", "490 590 2000");
     assert!(route(&later, None, Some(&live(1, ""))).is_err(), "the host's own history");
 }

@@ -316,7 +316,10 @@ pub(super) fn named(all: &[Branch], wanted: History) -> Result<&Branch, String> 
         [one] => Ok(one),
         _ => {
             let names: Vec<_> = usable.map(|it| it.name(all).to_string()).collect();
-            Err(format!("--timeline {wanted} does not name one of these: {}", names.join(", ")))
+            Err(format!(
+                "--timeline {wanted} does not identify exactly one of these timelines: {}",
+                names.join(", ")
+            ))
         }
     }
 }
@@ -343,11 +346,11 @@ pub(super) async fn choose<'b>(
     for branch in branches {
         seen.push(match branch.has_wal() {
             true => (branch, branch.activity(moment.as_ref(), reader).await),
-            false => (branch, Err("none of its own WAL is archived".to_owned())),
+            false => (branch, Err("no WAL of this timeline is archived".to_owned())),
         });
     }
     let ask = |why: &str| {
-        let question = format!("{why}: choose a history with --timeline");
+        let question = format!("{why}: choose a timeline with --timeline");
         [question].into_iter().chain(seen.iter().map(|it| describe(it, all))).collect::<Vec<_>>()
     };
     let read = seen.iter().filter_map(|(branch, seen)| Some((*branch, seen.as_ref().ok()?)));
@@ -355,7 +358,7 @@ pub(super) async fn choose<'b>(
         (it.before.clone(), it.after.is_some(), !it.has_hole, branch.is_live, branch.rank())
     });
     let Some((winner, own @ Activity { before: Some(last), .. })) = best else {
-        return Err(ask("no history is known to have a commit before that moment"));
+        return Err(ask("no timeline is known to have a commit before the target time"));
     };
     for (rival, theirs) in seen.iter().filter(|(rival, _)| rival.rank() != winner.rank()) {
         match (theirs, to) {
@@ -365,14 +368,15 @@ pub(super) async fn choose<'b>(
                     contest(own, theirs).map_err(ask)?;
                 }
                 if winner.overlaps((rival, theirs), to.is_none(), reader).await {
-                    return Err(ask("two histories went on at the same time"));
+                    return Err(ask("two timelines were being written at the same time"));
                 }
             }
             (Err(_), Some(_)) if own.ran() => {}
             (Err(_), None) if rival.was_left_for(winner, backups) => {}
             (Err(_), _) => {
                 return Err(ask(
-                    "another history, such as that of the last upgrade or restore, cannot be read",
+                    "the WAL of another timeline, such as that of the last upgrade or restore, \
+                     cannot be read",
                 ));
             }
         }
@@ -383,27 +387,34 @@ pub(super) async fn choose<'b>(
             && !it.leads_to(winner.system, &winner.line)
     };
     if let Some(backup) = backups.iter().find(is_newer) {
-        return Err(ask(&format!("the newer backup {} is of another history", backup.id)));
+        return Err(ask(&format!(
+            "the newer backup {} belongs to a different timeline history",
+            backup.id
+        )));
     }
     let (name, count) = (winner.name(all), seen.len());
     Ok((
         winner,
-        Some(format!("of {count} histories, timeline {name} has the last commit, at {}", last.0)),
+        Some(format!(
+            "the archive has {count} timeline histories; using timeline {name}, which has the \
+             latest commit, at {}",
+            last.0
+        )),
     ))
 }
 
 /// Fails if a rival may have had the moment, although the winner has the last commit before it.
 fn contest(winner: &Activity, rival: &Activity) -> Result<(), &'static str> {
     if rival.ran() {
-        Err("two histories had that moment")
+        Err("two timelines were active at the target time")
     } else if !winner.ran() && (rival.has_hole || rival.before.is_none()) {
-        Err("another history lacks its WAL of that moment")
+        Err("another timeline's WAL for the target time is missing from the archive")
     } else if winner.after.is_none() && rival.after.is_some() {
-        Err(
-            "the history of that moment ends before it. Name an earlier moment, or its end with --to end",
-        )
+        Err("the matching timeline ends before the target time. Specify an earlier time, or \
+             restore to the timeline's end with --to end")
     } else if winner.is_brief && rival.after.is_none() && !rival.has_stop {
-        Err("that moment may lie within an earlier restore, because its primary ran only briefly")
+        Err("the target time may fall within an earlier restore, because that timeline's primary \
+             ran only briefly")
     } else {
         Ok(())
     }

@@ -51,7 +51,8 @@ pub(super) fn unasked(error: SqlError) -> DiskError {
 
 impl Postgres {
     pub(super) fn archive(&self) -> Result<&Archive, DiskError> {
-        let missing = || DiskError::Setting("the agent's file has no [backup] table".to_owned());
+        let missing =
+            || DiskError::Setting("the agent's config file has no [backup] section".to_owned());
         self.options.archive.as_ref().ok_or_else(missing)
     }
 
@@ -224,11 +225,14 @@ impl Postgres {
         match self.add_missing(&live, due, (&catalog, &foreign::conflicts(&findings))).await {
             Ok(0) => {}
             Ok(added) => {
-                tracing::warn!(added, "the archive lacked segments; the agent has added them");
+                tracing::warn!(
+                    added,
+                    "WAL segments were missing from the archive; the agent has archived them"
+                );
                 catalog = archive.list(&self.options, self.programs()).await?;
             }
             Err(error) => {
-                tracing::warn!(%error, "a segment that the archive lacks cannot be added")
+                tracing::warn!(%error, "cannot archive a WAL segment that the archive lacks")
             }
         }
         let (mut known, listed) =
@@ -311,17 +315,22 @@ impl Postgres {
                 crate::postgres::names::MARK
             )
         });
-        let row = self.monitor(by).await?.row_again("look at the archiver", &SQL, by).await?;
+        let row = self.monitor(by).await?.row_again("read the archiver's status", &SQL, by).await?;
         let is_on = get::<bool>(&row, "is_on")?;
         if self.options.archive.is_some() && !(is_on && get(&row, "is_ours")?) {
-            return Ok(Some("the server archives nothing until `regent restart`".to_owned()));
+            return Ok(Some(
+                "PostgreSQL archives nothing until you restart it with `regent restart`".to_owned(),
+            ));
         }
         let failed = get::<Option<String>>(&row, "failed")?.map(|name| {
-            format!("{name} cannot be archived, so WAL fills the disk: PostgreSQL's log says why")
+            format!(
+                "{name} cannot be archived, so WAL is filling the disk: see PostgreSQL's log for \
+                 the cause"
+            )
         });
         let waiting = get::<Option<String>>(&row, "waiting")?.map(|name| {
-            let why = "archive_command hangs, is empty, or names no program";
-            format!("{name} has waited {STUCK} for the archive: {why}")
+            let why = "archive_command hangs, is empty, or refers to a missing program";
+            format!("{name} has been waiting {STUCK} to be archived: {why}")
         });
         Ok(failed.or(waiting).filter(|_| is_on))
     }
@@ -369,7 +378,7 @@ impl Postgres {
         }
         let by = Instant::now() + QUESTION;
         let sql = "SELECT NOT pg_is_in_recovery() AS is";
-        Ok(get(&self.monitor(by).await?.row("read the state", sql, by).await?, "is")?)
+        Ok(get(&self.monitor(by).await?.row("read PostgreSQL's state", sql, by).await?, "is")?)
     }
 
     /// Waits until no other process of this host takes a backup. The agent's own and that of a timer can
@@ -389,7 +398,7 @@ impl Postgres {
                     if waited_s.is_multiple_of(600) {
                         tracing::warn!(
                             waited_s,
-                            "another backup runs on this host; waiting for it"
+                            "another backup is running on this host; waiting for it to finish"
                         );
                     }
                     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -431,7 +440,7 @@ impl Postgres {
         let mut warnings = archive.back_up(options, programs, retention).await?;
         warnings.extend(self.expired_among(&to_keep).await);
         for warning in &warnings {
-            tracing::warn!(warning, "the backup program has warned during the backup");
+            tracing::warn!(warning, "the backup program printed a warning during the backup");
         }
         // The backup is there, whatever becomes of these two.
         let _ = self.survey_archive().await;
@@ -449,8 +458,8 @@ impl Postgres {
         let after = self.archive().ok()?.list(&self.options, self.programs()).await.ok()?.backups;
         let expired = before.iter().find(|it| after.iter().all(|kept| kept.id != it.id))?;
         Some(format!(
-            "backup {} has expired, although this backup should expire nothing: make the backup program \
-             obey REGENT_RETENTION=skip",
+            "the backup program expired backup {}, although it was told to skip retention: make \
+             it honor REGENT_RETENTION=skip",
             expired.id
         ))
     }

@@ -157,7 +157,9 @@ impl Archive {
         catalog.warnings.extend(warnings(&ended.err));
         match unread {
             _ if !ended.ok => Err(ended.failure(&format!("{program} list"))),
-            Some(line) => Err(DiskError::Setting(format!("{program} list has printed {line:?}"))),
+            Some(line) => {
+                Err(DiskError::Setting(format!("unexpected output from {program} list: {line:?}")))
+            }
             None => Ok(catalog),
         }
     }

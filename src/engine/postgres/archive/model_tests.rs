@@ -375,7 +375,7 @@ proptest! {
             match world.restore(Some(moment.at), has_live) {
                 Ok((copy, _)) => prop_assert_eq!(&copy.rows(), &moment.rows, "at {}", moment.at),
                 // A server that ran for a segment or two cannot be told from the staged copy of a restore.
-                Err(why) if why.starts_with("that moment may lie within an earlier restore") => {}
+                Err(why) if why.starts_with("the target time may fall within") => {}
                 Err(why) => prop_assert!(!moment.is_plain, "{} is refused: {why}", moment.at),
             }
         }

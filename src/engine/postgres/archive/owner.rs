@@ -42,12 +42,14 @@ pub(super) fn may_prepare(
         _ if listed.contains(&own) || !known.is_disjoint(listed) => Ok(()),
         (true, true) => Ok(()),
         (false, true) => {
-            Err("this host sees an empty archive, although the service has one: mount or \
-             configure the repository. For a new one, run `regent agent backup --claim-archive`")
+            Err("this host sees an empty archive, although the service has archived before: mount \
+                 or configure the repository. To start a new archive, run `regent agent backup \
+                 --claim-archive`")
         }
         (_, false) => {
-            Err("the archive is of another database with this service's name: configure another \
-             repository. To take it over, run `regent agent backup --claim-archive`")
+            Err("the archive belongs to another database with the same service name: configure \
+                 another repository. To take the archive over, run `regent agent backup \
+                 --claim-archive`")
         }
     }
 }
@@ -57,7 +59,7 @@ impl Postgres {
     pub(in crate::postgres) async fn archived_systems(&self) -> Result<BTreeSet<u64>, SqlError> {
         let Some(archive) = &self.options.archive else { return Ok(BTreeSet::new()) };
         let by = Instant::now() + QUESTION;
-        let (link, what) = (self.monitor(by).await?, "read the record of the archive");
+        let (link, what) = (self.monitor(by).await?, "read which archive the service uses");
         let sql = "SELECT to_regclass('regent.archive') IS NOT NULL AS is_there";
         if !get::<bool>(&link.row(what, sql, by).await?, "is_there")? {
             return Ok(BTreeSet::new());
@@ -75,7 +77,7 @@ impl Postgres {
         systems: &BTreeSet<u64>,
     ) -> Result<(), SqlError> {
         let link = Link::open(&self.options, AGENT, For::Facts, Instant::now() + QUESTION).await?;
-        link.execute("record the archive", &record(service, systems)).await
+        link.execute("record which archive the service uses", &record(service, systems)).await
     }
 }
 

@@ -60,7 +60,7 @@ impl Route {
         let id = &self.backup.id;
         match &self.next {
             Some(next) => format!("if backup {id} is damaged, try the next one: --backup {next}"),
-            None => format!("no clean backup before {id} leads to that moment"),
+            None => format!("no undamaged backup older than {id} can reach the target time"),
         }
     }
 }
@@ -117,11 +117,13 @@ impl Catalog {
     ) -> Result<Route, String> {
         let clean =
             self.backups.iter().filter(|it| it.damage.is_none() && it.leads_to(system, &line));
-        let backup =
-            clean.max_by_key(|it| it.start).ok_or("no clean backup leads to the primary")?;
+        let backup = clean
+            .max_by_key(|it| it.start)
+            .ok_or("no undamaged backup is on the primary's timeline history")?;
         if let Some(repair) = newer_than.filter(|repair| backup.ended <= *repair) {
             return Err(format!(
-                "backup {} may contain a difference that was repaired before {}; take a new backup",
+                "backup {} may contain a data difference between instances that was repaired \
+                 before {}; take a new backup",
                 backup.id,
                 utc(repair)
             ));
@@ -135,7 +137,7 @@ impl Catalog {
         }
         if count == 0 || first + count < oldest {
             return Err(format!(
-                "the archive lacks {}",
+                "the archive lacks WAL segment {}",
                 line.file_of(first + count, segment_bytes)
             ));
         }
@@ -187,8 +189,8 @@ impl Catalog {
         // A replay to a moment proves that it has arrived. The end of a part proves nothing.
         if !self.unreadable.is_empty() && wanted.to.is_none() && wanted.backup.is_none() {
             let why = format!(
-                "the end of the archive is not known. Repair that part, or restore what the rest has \
-                 with --backup {}",
+                "part of the archive is unreadable, so its end is unknown. Repair that part, or \
+                 restore from the readable part with --backup {}",
                 route.backup.id
             );
             return Err([self.caveats(), vec![why]].concat());
@@ -217,7 +219,11 @@ impl Catalog {
         let first =
             first.ok_or("the archive has no backup: take one with `regent agent backup`")?;
         to.filter(|to| *to < first).map_or(Ok(()), |to| {
-            Err(format!("{} is before the first backup, which ended at {}", utc(to), utc(first)))
+            Err(format!(
+                "the target time {} is before the end of the first backup, at {}",
+                utc(to),
+                utc(first)
+            ))
         })
     }
 
@@ -234,39 +240,43 @@ impl Catalog {
         let mut usable: Vec<_> = self.backups.iter().filter(is_usable).collect();
         usable.sort_by_key(|it| Reverse((it.ended, it.start)));
         let Some(newest) = usable.first() else {
-            let why = "no backup leads to that moment: none was taken between the last upgrade or \
-                       restore and it";
+            let why = "no backup can reach the target time: none was taken between the last \
+                upgrade or restore and that time";
             return Err(vec![why.to_owned()]);
         };
         let way = |backup| self.way(backup, branch, wanted.to, live);
         let with_damage = |why: String| match newest.damage_text().filter(|_| way(newest).is_ok()) {
             Some(damage) => {
-                vec![why, damage, format!("to restore it all the same, add --backup {}", newest.id)]
+                vec![why, damage, format!("to restore it anyway, add --backup {}", newest.id)]
             }
             None => vec![why],
         };
-        let at = match wanted.backup {
-            Some(id) => usable.iter().position(|it| it.id == id).ok_or_else(|| {
-                let ids: Vec<_> = usable.iter().take(NAMED).map(|it| it.id.as_str()).collect();
-                vec![self.unusable(id, wanted.to), format!("these lead there: {}", ids.join(", "))]
-            })?,
-            None => usable.iter().position(|it| it.damage.is_none()).ok_or_else(|| {
-                let why = way(newest).err();
-                with_damage(
-                    why.unwrap_or_else(|| "no clean backup leads to that moment".to_owned()),
-                )
-            })?,
-        };
+        let at =
+            match wanted.backup {
+                Some(id) => usable.iter().position(|it| it.id == id).ok_or_else(|| {
+                    let ids: Vec<_> = usable.iter().take(NAMED).map(|it| it.id.as_str()).collect();
+                    vec![
+                        self.unusable(id, wanted.to),
+                        format!("these backups can reach the target: {}", ids.join(", ")),
+                    ]
+                })?,
+                None => usable.iter().position(|it| it.damage.is_none()).ok_or_else(|| {
+                    let why = way(newest).err();
+                    with_damage(why.unwrap_or_else(|| {
+                        "no undamaged backup can reach the target time".to_owned()
+                    }))
+                })?,
+            };
         let mut route = way(usable[at]).map_err(with_damage)?;
         // A copied repository has the same ids.
         let older = usable[at..].iter().find(|it| it.damage.is_none() && it.id != route.backup.id);
         let mut caveats = match wanted.backup {
-            Some(_) => {
-                Vec::from_iter(route.backup.damage_text().map(|it| it + "; the copy will be too"))
-            }
+            Some(_) => Vec::from_iter(
+                route.backup.damage_text().map(|it| it + "; the restored data will be damaged too"),
+            ),
             None => {
                 let damaged = usable[..at].iter().take(NAMED).filter_map(|it| it.damage_text());
-                damaged.map(|it| it + "; an older one is used").collect()
+                damaged.map(|it| it + "; an older backup is used instead").collect()
             }
         };
         caveats.append(&mut route.caveats);
@@ -282,9 +292,12 @@ impl Catalog {
         match self.backups.iter().find(|it| it.id == id) {
             None => format!("the archive has no backup {id}"),
             Some(it) if to.is_some_and(|to| it.ended > to) => {
-                format!("backup {id} ended at {}, after that moment", utc(it.ended))
+                format!("backup {id} ended at {}, which is after the target time", utc(it.ended))
             }
-            Some(_) => format!("backup {id} is of another history; --timeline chooses a history"),
+            Some(_) => format!(
+                "backup {id} belongs to a different timeline history; choose a timeline with \
+                 --timeline"
+            ),
         }
     }
 
@@ -300,7 +313,10 @@ impl Catalog {
         let (system, line) = (branch.system, branch.line.clone());
         let live = live.filter(|live| live.system == system);
         let size = backup.segment_bytes(live.map(|live| live.segment_bytes));
-        let size = size.ok_or(format!("the positions of backup {} do not fit", backup.id))?;
+        let size = size.ok_or(format!(
+            "the LSNs of backup {} do not match its first WAL segment",
+            backup.id
+        ))?;
         let archived = |number| self.archived_at(system, &line.file_of(number, size));
         let ours = self.segments.keys().filter(|(of, _)| *of == system);
         let (start, stop) = backup.segments(size);
@@ -319,7 +335,8 @@ impl Catalog {
             Some(gap) if may_end_with_backup => {
                 caveats.extend((gap <= last).then(|| {
                     format!(
-                        "the WAL after backup {} is missing, so the restore ends with that backup",
+                        "the WAL after backup {} is missing, so the restore stops at the end of \
+                         that backup",
                         backup.id
                     )
                 }));
@@ -353,9 +370,9 @@ fn lack(backup: &Backup, segment: &str, is_later: bool) -> String {
     let (id, ended) = (&backup.id, utc(backup.ended));
     if is_later {
         format!(
-            "the archive lacks the WAL segment {segment}, which lies between backup {id} and the target. \
-             `regent status` shows the restorable times, and the target time {ended} restores that \
-             backup to its own end"
+            "the archive lacks the WAL segment {segment}, which is needed between backup {id} and \
+             the target. `regent status` shows the restorable times; the target time {ended} \
+             restores that backup without later WAL"
         )
     } else {
         format!("the archive lacks the WAL segment {segment}, which backup {id} needs")

@@ -155,7 +155,9 @@ impl Survey<'_> {
                 .await
                 .map(|()| programs.clone());
         }
-        let mut error = DiskError::Setting("this host has no PostgreSQL of its version".to_owned());
+        let mut error = DiskError::Setting(
+            "the PostgreSQL version that wrote this WAL is not installed on this host".to_owned(),
+        );
         for version in (OLDEST..=self.options.newest_version())
             .rev()
             .filter(|it| branch.version.is_none_or(|own| own == *it))

@@ -73,7 +73,7 @@ fn a_restore_follows_a_failover_over_a_timeline_that_was_passed_over() {
     assert_eq!(route(FAILOVER, None, None), Ok("one on 3 over (2, 6)".into()));
     assert_eq!(route(FAILOVER, Some(340), None), Ok("one on 3 over (2, 5)".into()));
     assert!(
-        route(FAILOVER, Some(99), None).expect_err("early").contains("before the first backup")
+        route(FAILOVER, Some(99), None).expect_err("early").contains("end of the first backup")
     );
 }
 
@@ -108,7 +108,7 @@ fn after_the_way_back_each_moment_has_the_history_that_the_service_had() {
     let found =
         [Some(450), Some(660), Some(820), None].map(|to| timeline(&all, to).expect("a way"));
     assert_eq!(found, ["3", "4", "3", "3"]);
-    assert!(timeline(&all, Some(750)).expect_err("no commit").contains("ends before it"));
+    assert!(timeline(&all, Some(750)).expect_err("no commit").contains("ends before the target"));
     let unarchived: Vec<_> = all.lines().filter(|it| !it.contains(" 00000004000")).collect();
     assert!(
         timeline(&unarchived.join("\n"), Some(660)).expect_err("lost").contains("cannot be read")
@@ -247,7 +247,10 @@ fn a_restore_prefers_a_clean_backup_and_takes_a_damaged_one_only_by_its_name() {
     let text = format!("{FAILOVER}\n{LATER}\ndamaged two a bad page");
     let usual = from(&text, None, None).expect("the older one");
     assert_eq!(usual.backup.id, "one");
-    assert_eq!(usual.caveats, ["backup two is damaged: a bad page; an older one is used"]);
+    assert_eq!(
+        usual.caveats,
+        ["backup two is damaged: a bad page; an older backup is used instead"]
+    );
     let named = from(&text, Some("two"), None).expect("the named one");
     assert!(named.backup.id == "two" && named.caveats[0].contains("a bad page"));
     let only_damaged = format!("damaged one a bad page\n{text}");
@@ -267,9 +270,9 @@ fn a_failure_names_the_next_backup_that_leads_to_the_moment() {
         advice(&format!("{text}\n{LATER}"), None).ends_with("--backup one"),
         "two repositories"
     );
-    assert!(advice(&text, Some("one")).starts_with("no clean backup before one"));
+    assert!(advice(&text, Some("one")).starts_with("no undamaged backup older than one"));
     let cut_off = text.replace("wal 7 000000010000000000000004", "gone");
-    assert!(advice(&cut_off, None).starts_with("no clean backup before two"));
+    assert!(advice(&cut_off, None).starts_with("no undamaged backup older than two"));
 }
 
 #[test]
@@ -277,11 +280,11 @@ fn a_named_backup_that_does_not_lead_to_the_moment_is_refused_with_those_that_do
     let text = format!("{FAILOVER}\n{RESTORED}\n{BACK}");
     for (backup, to_s, words) in [
         ("three", None, "no backup three"),
-        ("two", Some(450), "after that"),
-        ("two", None, "another history"),
+        ("two", Some(450), "after the target"),
+        ("two", None, "different timeline history"),
     ] {
         let why = from(&text, Some(backup), to_s).expect_err(backup);
-        assert!(why.contains(words) && why.ends_with("these lead there: one"), "{why}");
+        assert!(why.contains(words) && why.ends_with("can reach the target: one"), "{why}");
     }
 }
 

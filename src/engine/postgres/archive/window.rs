@@ -168,7 +168,11 @@ async fn last_commit(
             let marks = match reader.marks(branch, number).await {
                 Ok(marks) => marks,
                 Err(why) => {
-                    tracing::warn!(why, "the end of a restorable window is unknown; showing less");
+                    tracing::warn!(
+                        why,
+                        "cannot determine where a restorable time range ends; reporting a shorter \
+                         range"
+                    );
                     return None;
                 }
             };

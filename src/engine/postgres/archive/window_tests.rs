@@ -104,7 +104,7 @@ fn a_backup_without_later_wal_is_restored_only_to_its_own_end() {
     let list = without(&format!("{FAILOVER}\n{THIRD}"), 3);
     assert_eq!(windows(&list), [(100_000, 100_000), (450_000, 500_000)]);
     let route = restore(&list, 100_000).expect("its own end");
-    assert!(route.may_end_with_backup && route.caveats[0].contains("ends with that backup"));
+    assert!(route.may_end_with_backup && route.caveats[0].contains("end of that backup"));
     assert_eq!((route.segments, route.last_archived), ((2, 2), 2));
     let why = restore(&list, 100_001).expect_err("a later moment");
     assert!(why.contains("1970-01-01T00:01:40.000Z restores that backup"), "{why}");

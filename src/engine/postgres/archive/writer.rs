@@ -169,7 +169,7 @@ impl Postgres {
                 Verdict::InUse => break true,
                 Verdict::Quiet => break false,
                 Verdict::Undecided(left) => progress(format!(
-                    "checks that no other server writes into the archive: {} s left",
+                    "checking that no other server is writing to the archive: {} s left",
                     left.as_secs()
                 )),
             }

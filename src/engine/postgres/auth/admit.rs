@@ -100,7 +100,7 @@ impl Postgres {
 
     fn over_socket(&self, role: &str) -> Result<Config, ChangeError> {
         let Some(socket_dir) = &self.options.socket_dir else {
-            return Err(DiskError::Setting("the server has no socket".to_owned()).into());
+            return Err(DiskError::Setting("PostgreSQL has no Unix socket".to_owned()).into());
         };
         // The site's libraries may be the fault. PostgreSQL refuses this option to other roles.
         let settings = link::settings(self.programs().version) + "-c session_preload_libraries=";
@@ -147,7 +147,7 @@ impl Postgres {
         let refused = |why: &str| Err(DiskError::Setting(format!("{role:?} {why}")).into());
         // In the access list such a name would stand for other roles.
         if role.is_empty() || role.starts_with(['/', '+', '@']) || role.contains(char::is_control) {
-            return refused("cannot stand in an access rule");
+            return refused("cannot be used as a role name in pg_hba.conf");
         }
         let link = match self.any_session(by).await {
             Ok(link) => link,
@@ -172,9 +172,9 @@ impl Postgres {
             "SELECT EXISTS (SELECT FROM pg_roles WHERE rolsuper AND rolcanlogin AND rolname = {}) AS is",
             escape_literal(role)
         );
-        match get(&link.row("look the role up", &sql, by).await?, "is")? {
+        match get(&link.row("look up the role", &sql, by).await?, "is")? {
             true => Ok(()),
-            false => refused("is no superuser that may log in"),
+            false => refused("is not a superuser with the LOGIN attribute"),
         }
     }
 }

@@ -56,7 +56,8 @@ pub(crate) fn admit(options: &Options, owner: Owner) -> Result<(), DiskError> {
 pub(crate) async fn make(pg: &Postgres, by: Instant) -> Result<(), ChangeError> {
     let Some(borrowed) = pg.options.borrowed() else { return Ok(()) };
     let monitor = pg.monitor(by).await?;
-    let state = monitor.row("read the state", "SELECT pg_is_in_recovery() AS is", by).await?;
+    let state =
+        monitor.row("read PostgreSQL's state", "SELECT pg_is_in_recovery() AS is", by).await?;
     if get(&state, "is")? || has_taken_over(&monitor, &borrowed, by).await? {
         return Ok(());
     }
@@ -72,13 +73,13 @@ pub(crate) async fn make(pg: &Postgres, by: Instant) -> Result<(), ChangeError> 
         if leaves_out(Mutant::ForeignEpochsRemoved) { "" } else { "DELETE FROM regent.epoch;" };
     let roles = format!("BEGIN; {roles} {epochs} COMMENT ON SCHEMA regent IS {tag}; COMMIT");
     let (link, what) =
-        (Link::open(&pg.options, AGENT, For::Commits, by).await?, "make Regent's roles");
+        (Link::open(&pg.options, AGENT, For::Commits, by).await?, "create Regent's roles");
     for statements in [sql, &roles] {
         timeout_at(by, link.execute(what, statements))
             .await
             .map_err(|_| SqlError::TimedOut(what))??;
     }
-    tracing::info!("this copy of an outside primary is promoted; made Regent's roles");
+    tracing::info!("this standby of an external primary was promoted; created Regent's roles");
     Ok(())
 }
 
@@ -87,11 +88,12 @@ impl Postgres {
     pub async fn become_copy(&self) -> Result<u32, DiskError> {
         let refused = |why: &str| Err(DiskError::Setting(why.to_owned()));
         let Some(source) = self.options.shared.source.lock().clone() else {
-            return refused("the service follows no outside primary");
+            return refused("the service does not follow an external primary");
         };
         if self.options.socket_dir.is_none() {
             return refused(
-                "postgres.socket_dir is not set, and the agent logs in to its copy over the socket",
+                "postgres.socket_dir must be set, because the agent connects to a standby of an \
+                 external primary through the Unix socket",
             );
         }
         let was = self.options.borrowed();
@@ -105,8 +107,9 @@ impl Postgres {
         };
         if was.is_none() && !is_free().await? {
             return refused(
-                "the data directory is no copy of the source. To serve this data, delete the service, and \
-                 declare it without policy.follow. To follow, move the files away",
+                "the data directory is not a clone of the external primary. To serve this data, \
+                 delete the service and declare it without policy.follow. To follow the external \
+                 primary, move the files away",
             );
         }
         let user = source.user.clone();
@@ -166,7 +169,9 @@ impl Postgres {
             pg_hba::admit(options, Purpose::Copy, None, programs.owner)
         })
         .await?;
-        tracing::info!("this instance has Regent's roles now; the agent is no superuser any more");
+        tracing::info!(
+            "this instance now has Regent's roles; the agent no longer connects as a superuser"
+        );
         server.reload().await.map_err(ChangeError::Signal)
     }
 }

@@ -138,7 +138,7 @@ pub(crate) async fn judge(options: &Options, programs: &Programs) -> Result<Verd
     let rules = Rules::configured(options);
     let mut verdict = Verdict::default();
     let has_break = |line: &String| line.contains(['\n', '\r']);
-    let why = "it has a line break".to_owned();
+    let why = "the rule contains a line break".to_owned();
     for (at, _) in rules.peers.iter().enumerate().filter(|(_, it)| has_break(it)) {
         verdict.refused.push(Fault::Peer(at, why.clone()));
     }
@@ -218,12 +218,15 @@ async fn decide(options: &Options, programs: &Programs) -> Result<Settled, DiskE
         Some(known) => {
             tracing::error!(
                 why,
-                "the access rules are not valid: the last valid ones stay in force"
+                "the access rules (pg_hba.conf) are not valid; the last valid rules stay in effect"
             );
             Ok(Settled { instead: Some(known), shuts_out: false })
         }
         None => {
-            tracing::error!(why, "the access rules are not valid: clients may be kept out");
+            tracing::error!(
+                why,
+                "the access rules (pg_hba.conf) are not valid; clients may be unable to connect"
+            );
             Ok(Settled { instead: Some(verdict.remainder()), shuts_out: true })
         }
     }

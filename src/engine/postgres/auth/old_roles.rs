@@ -61,7 +61,8 @@ impl Postgres {
         changed.map_err(|_| SqlError::TimedOut(what))??;
         tracing::info!(
             ?roles,
-            "these roles loaded plpgsql at each login; changed that as a superuser"
+            "these roles were set to preload plpgsql at every login; changed the setting as a \
+             superuser"
         );
         Ok(true)
     }

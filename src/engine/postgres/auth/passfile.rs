@@ -13,7 +13,9 @@ pub(crate) fn existing(path: &Path) -> Result<Option<Secrets>, DiskError> {
     if durable::read(path)?.is_none_or(|text| text.trim().is_empty()) {
         return Ok(None);
     }
-    read(path).map(Some).map_err(|_| not_overwritten(path, "lacks a password of Regent's roles"))
+    read(path)
+        .map(Some)
+        .map_err(|_| not_overwritten(path, "is missing the password of one of Regent's roles"))
 }
 
 /// Writes the passwords, unless the file has them. It never replaces other ones: they may be the only copy
@@ -23,13 +25,15 @@ pub(crate) fn create(path: &Path, secrets: &Secrets, owner: Owner) -> Result<(),
     match existing(path)? {
         None => write(path, secrets, owner),
         Some(found) if words(&found) == words(secrets) => Ok(()),
-        Some(_) => Err(not_overwritten(path, "has other passwords")),
+        Some(_) => Err(not_overwritten(path, "contains different passwords")),
     }
 }
 
 fn not_overwritten(path: &Path, why: &str) -> DiskError {
     let path = path.display();
-    DiskError::Setting(format!("postgres.passfile: {path} exists, and {why}; name another file"))
+    DiskError::Setting(format!(
+        "postgres.passfile: {path} already exists and {why}; specify another file"
+    ))
 }
 
 /// Writes the passwords, synced. Other instances need the same file.

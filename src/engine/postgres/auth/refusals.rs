@@ -52,7 +52,10 @@ impl Refusals {
         let recent = all.iter().filter(|(_, (at, _))| at.elapsed() < COUNTS_FOR);
         let faults = recent.filter_map(|(role, (_, words))| {
             let words = words.as_ref()?;
-            Some(format!("{role} cannot log in, and the next role change needs that: {words}"))
+            Some(format!(
+                "role {role} cannot log in, which the next failover or switchover requires: \
+                 {words}"
+            ))
         });
         faults.collect()
     }

@@ -65,7 +65,9 @@ fn read_in(
     all: &mut Vec<Rule>,
 ) -> Result<(), DiskError> {
     if depth > MAX_DEPTH || *left == 0 {
-        let source = std::io::Error::other("the files include each other too often");
+        let source = std::io::Error::other(
+            "include directives are nested too deeply, or include too many files",
+        );
         return Err(DiskError::Io { what: "read", path: file.to_owned(), source });
     }
     *left -= 1;

@@ -37,7 +37,7 @@ async fn handshake(port: u16) -> io::Result<Vec<u8>> {
     let first = stream.get_ref().1.peer_certificates().and_then(<[_]>::first).map(|it| it.to_vec());
     // Otherwise the server logs the end of the connection as an error.
     let _ = stream.shutdown().await;
-    first.ok_or_else(|| io::Error::other("the server shows no certificate"))
+    first.ok_or_else(|| io::Error::other("the server presented no TLS certificate"))
 }
 
 impl Postgres {
@@ -53,7 +53,11 @@ impl Postgres {
         postmaster: &dyn ServerProcess,
     ) -> Result<Option<Served>, ChangeError> {
         let by = Instant::now() + WITHIN;
-        let rows = self.monitor(by).await?.rows_again("read the files for TLS", FILES, by).await?;
+        let rows = self
+            .monitor(by)
+            .await?
+            .rows_again("read the names of the TLS files", FILES, by)
+            .await?;
         let Some(row) = rows.first() else { return Ok(None) };
         let (names, started): (Vec<String>, String) = (get(row, "files")?, get(row, "started")?);
         let (file, stamps, on_disk) = self
@@ -75,11 +79,16 @@ impl Postgres {
         }
         let read = async || {
             let ended = timeout_at(by, handshake(self.options.port)).await;
-            ended.map_err(|_| SqlError::TimedOut("a handshake"))?.map_err(ChangeError::Upstream)
+            ended
+                .map_err(|_| SqlError::TimedOut("complete a TLS handshake"))?
+                .map_err(ChangeError::Upstream)
         };
         let mut certificate = read().await?;
         if last.is_some() || on_disk.as_ref() != Some(&certificate) {
-            tracing::info!(file = %file.display(), "a file for TLS has changed; reloading PostgreSQL");
+            tracing::info!(
+                file = %file.display(),
+                "a TLS certificate or key file has changed; reloading PostgreSQL"
+            );
             postmaster.reload().await.map_err(ChangeError::Signal)?;
             reload_proof::signals_are_done(&self.options, by).await?;
             certificate = read().await?;

@@ -58,18 +58,19 @@ impl Secure {
     pub(crate) fn trusting(ca: &Path) -> Result<Self, DiskError> {
         let bad = |what: &str| DiskError::Unreadable { what: what.to_owned(), path: ca.to_owned() };
         let mut roots = RootCertStore::empty();
-        let certificates = CertificateDer::pem_file_iter(ca).map_err(|_| bad("an authority"))?;
+        let certificates =
+            CertificateDer::pem_file_iter(ca).map_err(|_| bad("a CA certificate"))?;
         for certificate in certificates {
-            let certificate = certificate.map_err(|_| bad("an authority"))?;
-            roots.add(certificate).map_err(|_| bad("an authority"))?;
+            let certificate = certificate.map_err(|_| bad("a CA certificate"))?;
+            roots.add(certificate).map_err(|_| bad("a CA certificate"))?;
         }
         if roots.is_empty() {
-            return Err(bad("any authority"));
+            return Err(bad("any CA certificate"));
         }
         let provider = Arc::new(tokio_rustls::rustls::crypto::ring::default_provider());
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
-            .map_err(|_| bad("a protocol for it"))?
+            .map_err(|_| bad("a TLS protocol version for the CA"))?
             .with_root_certificates(roots)
             .with_no_client_auth();
         Ok(Self(TlsConnector::from(Arc::new(config))))

@@ -62,7 +62,7 @@ pub(crate) fn why_stuck(dir: &Path) -> Option<String> {
     } else if rustix::fs::access(parent, Access::WRITE_OK).is_err()
         || is_sticky && !me.is_root() && ![own.stx_uid, above.stx_uid].contains(&me.as_raw())
     {
-        format!("let the agent's user write to {}", parent.display())
+        format!("give the agent's user write access to {}", parent.display())
     } else {
         return None;
     };
@@ -203,7 +203,7 @@ impl Layout {
 /// PostgreSQL wants its directory for itself. A new file system belongs to root, and all may read it.
 pub(crate) fn fit_mount(dir: &Path, owner: Owner) -> Result<(), DiskError> {
     use std::os::unix::fs::PermissionsExt;
-    let meta = fs::metadata(dir).map_err(failed("look at", dir))?;
+    let meta = fs::metadata(dir).map_err(failed("inspect", dir))?;
     if meta.permissions().mode() & 0o027 != 0 {
         let private = fs::Permissions::from_mode(0o700);
         fs::set_permissions(dir, private).map_err(failed("change the mode of", dir))?;
@@ -229,7 +229,8 @@ pub(crate) fn open_lost(dir: &Path, owner: Owner) {
         tracing::warn!(
             %error,
             dir = %lost.display(),
-            "PostgreSQL cannot read this directory; its backups and clones fail until you empty it"
+            "PostgreSQL cannot read this directory, so backups and clones will fail until you \
+             empty it"
         );
     }
 }

@@ -64,13 +64,13 @@ impl Mark {
         let link = Link::reach(options, primary, LOGIN, by).await?;
         let sql = "SELECT pg_current_wal_flush_lsn() AS at,
             current_setting('server_version_num')::int AS version";
-        let row = link.row("read the primary's position", sql, by).await?;
+        let row = link.row("read the primary's LSN", sql, by).await?;
         let version = get::<i32>(&row, "version")?.unsigned_abs() / 10_000;
         let written = timeout(CHECKPOINT, checkpoint::write(&link, version)).await;
-        written.map_err(|_| SqlError::TimedOut("a checkpoint at the primary"))??;
+        written.map_err(|_| SqlError::TimedOut("run a checkpoint on the primary"))??;
         match Self::read(&link).await? {
             mark if mark.checkpoint >= lsn(get(&row, "at")?) => Ok(mark),
-            _ => Err(unfit("the primary has written no checkpoint")),
+            _ => Err(unfit("the primary has not written the requested checkpoint")),
         }
     }
 
@@ -82,7 +82,7 @@ impl Mark {
         match is_same_line && found.checkpoint >= self.checkpoint {
             true => Ok(()),
             false => Err(unfit(&format!(
-                "the clone lacks the primary's checkpoint at {}",
+                "the clone does not contain the primary's checkpoint at {}",
                 self.checkpoint
             ))),
         }
@@ -102,17 +102,17 @@ pub(super) async fn replayed_by(
     let replayed = async || {
         let sql = "SELECT pg_last_wal_replay_lsn() AS at FROM pg_stat_wal_receiver
             WHERE current_setting('recovery_min_apply_delay') = '0' AND NOT pg_is_wal_replay_paused()";
-        let rows = link.rows("read the position of a standby", sql, Instant::now() + LOGIN).await?;
-        let row = rows
-            .first()
-            .ok_or_else(|| unfit("the standby is delayed or paused, or has no stream"))?;
+        let rows = link.rows("read a standby's LSN", sql, Instant::now() + LOGIN).await?;
+        let row = rows.first().ok_or_else(|| {
+            unfit("the standby is delayed, has paused replay, or is not streaming")
+        })?;
         Ok::<_, RebuildError>(lsn(get(row, "at")?))
     };
     replayed().await?;
     let (mark, since) = (Mark::write(options, primary).await?, Instant::now());
     while replayed().await? <= mark.checkpoint {
         if since.elapsed() > REPLAY {
-            return Err(unfit("the standby lags"));
+            return Err(unfit("the standby is too far behind the primary"));
         }
         sleep(Duration::from_millis(20)).await;
     }
@@ -131,7 +131,7 @@ pub(crate) async fn reserve_wal(options: &Options, order: &CloneOrder, begun: In
         let sql = format!(
             "SELECT FROM pg_replication_slots WHERE slot_name = '{slot}' AND restart_lsn IS NULL"
         );
-        if !link.rows("read the instance's slot", &sql, by).await.ok()?.is_empty() {
+        if !link.rows("read the instance's replication slot", &sql, by).await.ok()?.is_empty() {
             let mut session = Stream::open(options, &order.primary).await.ok()?;
             session.command(&format!("DROP_REPLICATION_SLOT {slot}")).await.ok()?;
             session
@@ -145,7 +145,8 @@ pub(crate) async fn reserve_wal(options: &Options, order: &CloneOrder, begun: In
     if timeout(LONG, reserve).await.ok().flatten().is_none() {
         tracing::warn!(
             slot,
-            "cannot reserve WAL on the primary; the clone may be too old for a stream"
+            "cannot reserve WAL on the primary; the finished clone may be too far behind to start \
+             streaming"
         );
     }
 }

@@ -59,9 +59,9 @@ const QUESTION: Duration = Duration::from_secs(5);
 /// The room on the disk of `path`, or of its nearest directory that exists.
 pub(super) fn free(path: &Path) -> Result<(u64, u64), DiskError> {
     let there = path.ancestors().find(|it| it.is_dir()).unwrap_or(Path::new("/"));
-    let meta = fs::metadata(there).map_err(failed("look at", there))?;
+    let meta = fs::metadata(there).map_err(failed("inspect", there))?;
     let stat = rustix::fs::statvfs(there)
-        .map_err(|error| failed("look at the file system of", there)(error.into()))?;
+        .map_err(|error| failed("inspect the file system of", there)(error.into()))?;
     Ok((meta.dev(), stat.f_bavail.saturating_mul(stat.f_frsize)))
 }
 
@@ -324,7 +324,12 @@ async fn with_primary_files(
 }
 
 fn skip(Source { host, port }: &Source, error: &RebuildError) -> Option<GenerationId> {
-    tracing::info!(%error, host, port, "cannot clone this standby now; trying the next source");
+    tracing::info!(
+        %error,
+        host,
+        port,
+        "cannot clone from this standby now; trying the next source"
+    );
     None
 }
 

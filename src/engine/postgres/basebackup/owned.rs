@@ -120,7 +120,7 @@ pub(crate) fn is_free(options: &Options, dir: &Path) -> Result<(), DiskError> {
         return Ok(());
     }
     Err(DiskError::Setting(format!(
-        "{} is not Regent's, and is in the way: rename it",
+        "{} is in the way and was not created by Regent: rename it",
         dir.display()
     )))
 }
@@ -176,7 +176,7 @@ pub(crate) fn put_aside(options: &Options, owner: Owner) -> Result<Option<PathBu
     tracing::info!(
         aside = %aside.display(),
         files = files.join(", "),
-        "a rewind would remove files; moving them aside"
+        "pg_rewind would delete these files; moving them aside"
     );
     for name in files {
         if let Err(error) = fs::rename(dir.join(&name), aside.join(&name)) {
@@ -199,8 +199,8 @@ pub(crate) fn take_back(options: &Options, aside: &Path) -> Result<(), DiskError
         let aside = aside.display();
         tracing::warn!(
             %aside,
-            "the rewind brought files with the same names; this host's own files stay in the \
-             directory they were moved to"
+            "pg_rewind copied files with the same names as this host's own files; this host's \
+             files stay in the directory they were moved to"
         );
     }
     Ok(())
@@ -246,7 +246,12 @@ pub(super) fn remove_cluster(options: &Options, dir: &Path, owner: Owner) -> Res
             fs::remove_dir(dir).map_err(failed("remove", dir))?;
         } else {
             let (dir, files) = (dir.display(), files.join(", "));
-            tracing::warn!(%dir, files, "outdated data has files that are not Regent's; leaving them");
+            tracing::warn!(
+                %dir,
+                files,
+                "an outdated data directory contains files that Regent did not create; not \
+                 deleting them"
+            );
         }
     }
     forget(options, dir, owner)
@@ -277,7 +282,7 @@ pub(crate) async fn is_replaceable(
     };
     let refused = |why| RebuildError::NotOurs { dir: dir.clone(), why };
     if options.state_dir.starts_with(dir) {
-        return Err(refused("holds the agent's state_dir: move that elsewhere".to_owned()));
+        return Err(refused("contains the agent's state_dir: move state_dir elsewhere".to_owned()));
     }
     ownership::judge(&content, source).map_err(refused)
 }

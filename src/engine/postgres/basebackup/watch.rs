@@ -54,7 +54,7 @@ pub(crate) fn kill_writers(dir: &Path) -> Result<(), DiskError> {
     let deadline = std::time::Instant::now() + KILLED_WITHIN;
     while let all @ [first, ..] = &writers(dir)[..] {
         if std::time::Instant::now() > deadline {
-            let why = format!("process {first} of an earlier clone survives SIGKILL");
+            let why = format!("process {first} of an earlier clone is still running after SIGKILL");
             return Err(failed("clone into", dir)(std::io::Error::other(why)));
         }
         signal(all, Signal::SIGKILL);

@@ -52,7 +52,7 @@ impl Postgres {
         let by = Instant::now() + WITHIN;
         let ask =
             "SELECT pg_is_in_recovery() AS is_standby, pg_get_userbyid(10)::text AS superuser";
-        let row = self.monitor(by).await?.row("ask for the first superuser", ask, by).await?;
+        let row = self.monitor(by).await?.row("look up the bootstrap superuser", ask, by).await?;
         // D8: a closed primary takes no other write before that of its epoch.
         if get(&row, "is_standby")? || link::lets_clients_in(&self.options, by).await? != Some(true)
         {
@@ -129,7 +129,7 @@ async fn put_in_force(link: &Link, part: Part<'_>) -> Result<Vec<String>, SqlErr
 }
 
 async fn run(link: &Link, sql: &str) -> Result<(), SqlError> {
-    let what = "change the catalog";
+    let what = "change a declared role, database or extension";
     let done = timeout_at(Instant::now() + STATEMENT_WITHIN, link.execute(what, sql)).await;
     done.map_err(|_| SqlError::TimedOut(what))?
 }
@@ -142,7 +142,11 @@ async fn carry_out(link: &Link, changes: Vec<Change>) -> Result<Vec<(String, Str
             Err(why) => why.to_owned(),
             Ok(sql) => match run(link, &sql).await {
                 Ok(()) => {
-                    tracing::info!(object, action, "the catalog differed; changed it");
+                    tracing::info!(
+                        object,
+                        action,
+                        "a role, database or extension differed from the declaration; changed it"
+                    );
                     continue;
                 }
                 Err(SqlError::Statement { source, .. }) if source.as_db_error().is_some() => {

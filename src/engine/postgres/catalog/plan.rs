@@ -118,7 +118,7 @@ impl Role {
     fn change(&self, found: Option<&FoundRole>) -> Option<Change> {
         let (object, role) = (format!("role {}", self.name), name(&self.name));
         if self.is_reserved(found) {
-            let sql = Err("Regent needs this role as it is; declare another one");
+            let sql = Err("Regent needs this role unchanged; declare a different role");
             return Some(Change { object, action: "keep", sql });
         }
         if self.absent {

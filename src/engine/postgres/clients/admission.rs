@@ -60,7 +60,7 @@ async fn end(
     postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<usize, ChangeError> {
-    let rows = link.rows("end the sessions of clients", &format!("{END} {whose}"), by).await?;
+    let rows = link.rows("terminate client sessions", &format!("{END} {whose}"), by).await?;
     for row in &rows {
         if get::<bool>(row, "by_signal")? {
             let pid = get::<i32>(row, "pid")?;
@@ -109,7 +109,7 @@ pub(crate) async fn open(
             Some(true) => return Ok(()),
             // Full, and of clients: they got in.
             None if has_clients(pg, by).await? => return Ok(()),
-            _ => pause(by, "the server lets clients in").await?,
+            _ => pause(by, "PostgreSQL to accept client connections").await?,
         }
     }
 }
@@ -137,7 +137,7 @@ pub(crate) async fn close(
             // The server is full. Ending the sessions of clients makes room for the question.
             None => drop(end_sessions(pg, &link, postmaster, by).await?),
         }
-        pause(by, "the server keeps clients out").await?;
+        pause(by, "PostgreSQL to reject client connections").await?;
     }
     let mut entering = unlisted(&link, postmaster, by).await?;
     for pid in &entering {
@@ -155,7 +155,7 @@ pub(crate) async fn close(
             end(&link, CROWD, postmaster, by).await?;
             return Ok(());
         }
-        pause(by, "the sessions of clients end").await?;
+        pause(by, "client sessions to end").await?;
     }
 }
 

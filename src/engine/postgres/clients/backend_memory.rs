@@ -43,11 +43,12 @@ pub(crate) struct Process {
 impl VariableAddress {
     /// Looks it up in the program that the process runs.
     pub(crate) fn find(postmaster: i32) -> Result<Self, String> {
-        let began = began(postmaster).ok_or("the server's first process is gone")?;
+        let began = began(postmaster).ok_or("the postmaster process has exited")?;
         let exe = procfs::path(postmaster, "exe");
-        let image = fs::read(&exe).map_err(|e| format!("cannot read the server's program: {e}"))?;
+        let image =
+            fs::read(&exe).map_err(|e| format!("cannot read the postgres executable: {e}"))?;
         let (value, is_fixed) =
-            symbol(&image).ok_or("the server's program does not name the variable")?;
+            symbol(&image).ok_or("the postgres executable has no symbol for synchronous_commit")?;
         let base = if is_fixed { 0 } else { base(postmaster)? };
         Ok(Self { postmaster, began, address: base.wrapping_add(value) })
     }
@@ -69,10 +70,13 @@ fn base(pid: i32) -> Result<u64, String> {
     let exe = fs::read_link(procfs::path(pid, "exe")).map_err(|e| e.to_string())?;
     let exe = exe.to_string_lossy();
     let maps = fs::read_to_string(procfs::path(pid, "maps"))
-        .map_err(|e| format!("cannot read the server's map: {e}"))?;
+        .map_err(|e| format!("cannot read the postmaster's memory map: {e}"))?;
     let of_program =
         |line: &&str| line.ends_with(&*exe) && line.split_whitespace().nth(2) == Some("00000000");
-    let line = maps.lines().find(of_program).ok_or("the server's map does not have its program")?;
+    let line = maps
+        .lines()
+        .find(of_program)
+        .ok_or("the postmaster's memory map does not include the postgres executable")?;
     let start = line.split('-').next().unwrap_or_default();
     u64::from_str_radix(start, 16).map_err(|e| e.to_string())
 }
@@ -107,9 +111,9 @@ pub(crate) fn level_of(known: &VariableAddress, pid: i32) -> Result<Option<i32>,
         .and_then(|memory| memory.read_exact_at(&mut bytes, known.address));
     match read {
         Ok(()) => Ok(Some(i32::from_ne_bytes(bytes))),
-        Err(e) if e.kind() == ErrorKind::PermissionDenied => {
-            Err(format!("the server's processes may not be looked into: {e}"))
-        }
+        Err(e) if e.kind() == ErrorKind::PermissionDenied => Err(format!(
+            "the agent is not permitted to read the memory of PostgreSQL's processes: {e}"
+        )),
         // Its memory is gone before its entry is.
         Err(_) => Ok(None),
     }

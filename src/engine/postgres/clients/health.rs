@@ -173,7 +173,7 @@ impl Postgres {
         let names: Option<String> =
             get(&link.row("look for md5 passwords", sql, by).await?, "names")?;
         Ok(names.map(|it| {
-            format!("no access rule has the method md5, which the passwords of {it} need")
+            format!("these roles have md5 passwords, but no access rule uses the md5 method: {it}")
         }))
     }
 
@@ -199,7 +199,7 @@ impl Postgres {
                 let tried = own.rows("try the locale", &of_database(sql), by).await;
                 let lacks = |why: String| {
                     format!(
-                        "this host lacks the locale {}",
+                        "this host is missing the locale {}",
                         why.rsplit(": ").next().unwrap_or_default()
                     )
                 };
@@ -236,7 +236,7 @@ impl Postgres {
             let with_suffix = [path.as_os_str(), ".so".as_ref()].join("".as_ref());
             let is_absent = async |path| matches!(tokio::fs::try_exists(path).await, Ok(false));
             if is_absent(path).await && is_absent(with_suffix).await {
-                found.push(format!("this host lacks the library {name}"));
+                found.push(format!("this host is missing the library {name}"));
             }
         }
         let tried = link.rows("try the dictionaries", DICTIONARIES, by).await;
@@ -279,7 +279,8 @@ impl Postgres {
         };
         let why = match error.words() {
             words if words.contains("UnknownIssuer") => {
-                "postgres.tls.ca lacks the authority of its certificate: copy the new bundle"
+                "postgres.tls.ca does not include the CA that signed the server's certificate: \
+                 copy the new CA bundle to this host"
                     .to_owned()
             }
             words => words,
@@ -310,15 +311,20 @@ impl Postgres {
         let run = async {
             let link = Link::reach_with(&self.options, own, config, by).await?;
             let answer = timeout_at(by, link.client().simple_query(&check.query)).await;
-            let answer = answer.map_err(|_| SqlError::TimedOut("the query"))?;
-            answer.map_err(|source| SqlError::Statement { what: "run the check", source })
+            let answer = answer.map_err(|_| SqlError::TimedOut("run the health check query"))?;
+            answer.map_err(|source| SqlError::Statement {
+                what: "run the health check query",
+                source,
+            })
         };
         let is_false = |it: &SimpleQueryMessage| match it {
             SimpleQueryMessage::Row(row) => matches!(row.try_get(0), Ok(Some("f"))),
             _ => false,
         };
         match run.await {
-            Ok(answer) => answer.iter().any(is_false).then(|| "its query returns false".to_owned()),
+            Ok(answer) => {
+                answer.iter().any(is_false).then(|| "the check's query returned false".to_owned())
+            }
             Err(error) => Some(error.words()),
         }
     }

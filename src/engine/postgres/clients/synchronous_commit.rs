@@ -67,16 +67,26 @@ async fn learn(pg: &Postgres, postmaster: i32) -> Result<VariableAddress, String
         let sql = format!(
             "SELECT set_config('synchronous_commit', '{value}', false), pg_backend_pid() AS pid"
         );
-        let row = link.row("try the variable", &sql, by).await.map_err(|e| e.to_string())?;
+        let row = link
+            .row("test reading synchronous_commit from a session's memory", &sql, by)
+            .await
+            .map_err(|e| e.to_string())?;
         let inside: i32 = get(&row, "pid").map_err(|e| e.to_string())?;
         let read = blocking(move || {
             let all = processes(postmaster)?;
             let process = all.into_iter().find(|one| one.inside == inside);
-            level_of(&found, process.ok_or("its own session is not among the server's")?.outside)
+            level_of(
+                &found,
+                process
+                    .ok_or("the agent's own session is not among PostgreSQL's processes")?
+                    .outside,
+            )
         });
         let read = read.await?;
         if read != Some(level) {
-            return Err(format!("the variable reads {read:?} where a session has {value}"));
+            return Err(format!(
+                "synchronous_commit was read from memory as {read:?}, but the session has {value}"
+            ));
         }
     }
     Ok(found)
@@ -145,7 +155,7 @@ pub(crate) async fn look(
     }
     let levels = match postmaster {
         Some(pid) => levels(pg, pid, idle.into_iter().collect()).await,
-        None => Err("the pid of its first process is not known".to_owned()),
+        None => Err("the postmaster's pid is unknown".to_owned()),
     };
     let (levels, unseen) = match levels {
         Ok(levels) => (levels, None),
@@ -205,7 +215,7 @@ pub(crate) async fn shut_out(
             postmaster.terminate(pid).await.map_err(ChangeError::Signal)?;
         } else {
             let sql = format!("SELECT pg_terminate_backend({pid}) AS told");
-            link.row("end a lowered session", &sql, by).await?;
+            link.row("terminate a session that lowered synchronous_commit", &sql, by).await?;
         }
     }
     Ok(())

@@ -110,7 +110,11 @@ impl Comparison<'_> {
                     }),
                 ];
                 for sql in checks.into_iter().flatten() {
-                    (self.progress)(format!("checks {} on {}", self.named(&name), self.names[at]));
+                    (self.progress)(format!(
+                        "checking {} on {}",
+                        self.named(&name),
+                        self.names[at]
+                    ));
                     let found = self.readers[at].ask(&sql).await;
                     let found = found.map(|rows| rows.first().and_then(|row| row.try_get(0).ok()));
                     self.note_damage(at, (after, &name), found).await?;

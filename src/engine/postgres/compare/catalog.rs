@@ -312,7 +312,7 @@ impl Comparison<'_> {
 
     /// Compares the catalogs of the present database.
     pub async fn catalogs(&mut self) {
-        (self.progress)(format!("compares the catalogs: database {}", self.database));
+        (self.progress)(format!("comparing the catalogs: database {}", self.database));
         if self.likeness == Likeness::Physical && self.has_same_catalog_rows().await == Some(true) {
             return;
         }

@@ -85,7 +85,8 @@ async fn damage(reader: &mut Reader<'_>, sql: &str) -> Result<Option<String>, Sq
             return Ok(None);
         }
         found = Some(format!(
-            "a scan of it finds {indexed} rows of {stored}: it is damaged, or the table's visibility map is"
+            "an index scan finds {indexed} rows, but the table has {stored}: the index or the \
+             table's visibility map is damaged"
         ));
     }
     Ok(found)
@@ -109,7 +110,7 @@ impl Comparison<'_> {
                 {
                     continue;
                 }
-                (self.progress)(format!("scans {object} on {}", self.names[at]));
+                (self.progress)(format!("scanning {object} on {}", self.names[at]));
                 let found = damage(&mut reader, &counts(index)?).await;
                 self.note_damage(at, (after, name), found).await?;
                 self.pace(get(index, "bytes")?).await;

@@ -161,7 +161,8 @@ impl<'c> Comparison<'c> {
         for row in Reader::new(self.servers, SOURCE, "postgres").ask(CLOSED).await? {
             self.database = get(&row, "name")?;
             self.copies = (1..self.names.len()).filter(|at| !self.lost.contains(at)).collect();
-            let why = "it allows no connections: run ALTER DATABASE ... ALLOW_CONNECTIONS true";
+            let why = "the database does not allow connections: run ALTER DATABASE ... \
+                 ALLOW_CONNECTIONS true";
             self.leave_out("", why);
         }
         Ok(())
@@ -209,8 +210,8 @@ impl<'c> Comparison<'c> {
         }
         if self.findings.delayed.len() + 1 == self.names.len() && !self.effort.is_deep {
             for at in 1..self.names.len() {
-                let why =
-                    "all standbys are delayed, so no copy was compared; --deep checks the primary";
+                let why = "all standbys are delayed, so none was compared; use --deep to check the \
+                     primary";
                 self.omit(at, String::new(), why.to_owned());
             }
         }

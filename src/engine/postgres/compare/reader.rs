@@ -198,7 +198,7 @@ impl<'r> Reader<'r> {
         };
         let done = tokio::select! {
             done = read => done.map_err(failed),
-            () = self.watch(pid) => return Err(SqlError::TimedOut("a statement of the comparison")),
+            () = self.watch(pid) => return Err(SqlError::TimedOut("run a comparison query")),
         };
         self.session = Some((session, pid));
         done

@@ -85,7 +85,7 @@ impl Comparison<'_> {
                     Table::page(&mut self.readers[SOURCE], self.likeness.tables(), oid).await?;
                 after = page.last().map(|it| it.oid);
                 for table in page {
-                    (self.progress)(format!("reads the rows: {}", self.named(&table.name)));
+                    (self.progress)(format!("reading the rows: {}", self.named(&table.name)));
                     let row = self.readers[SOURCE].one(&table.sums()).await?;
                     let (count, sum) =
                         (get::<i64>(&row, "count")?, get::<Option<String>>(&row, "sum")?);
@@ -123,7 +123,7 @@ impl Comparison<'_> {
         };
         self.read_all(record.extent, &mut take).await?;
         let gone = record.objects.len().saturating_sub(found);
-        changes.extend((gone > 0).then(|| format!("{gone} objects or rights are gone")));
+        changes.extend((gone > 0).then(|| format!("{gone} objects or privileges no longer exist")));
         Ok(changes)
     }
 }

@@ -175,7 +175,7 @@ impl Comparison<'_> {
             let (count, table) = (self.findings.row_count + scan.row_count, &scan.listing.object);
             let done = self.findings.table_count;
             (self.progress)(format!(
-                "compares {}: {done} tables and {count} rows so far",
+                "comparing {}: {done} tables and {count} rows so far",
                 self.named(table)
             ));
         }

@@ -140,7 +140,8 @@ impl Comparison<'_> {
                     };
                     if is_odd && Some(&pause_ms) == ROUNDS_MS.last() {
                         let (source, here) = (&self.names[SOURCE], &self.names[at]);
-                        let detail = format!("{here} would draw {theirs} next, and {source} {own}");
+                        let detail =
+                            format!("the next value is {theirs} on {here}, but {own} on {source}");
                         found.push((it.name.clone(), detail));
                     }
                     odd.extend(is_odd.then_some(it));
@@ -158,7 +159,9 @@ impl Comparison<'_> {
                 Ok(rows) => {
                     for name in rows.iter().filter_map(|row| get::<String>(row, "name").ok()) {
                         let object = self.named(&format!("sequence {name}"));
-                        let detail = "it draws numbers that are not this site's".to_owned();
+                        let detail =
+                            "the sequence generates values that are not assigned to this site"
+                                .to_owned();
                         self.differ(at, Aspect::Sequences, object, detail, Vec::new());
                     }
                 }

@@ -287,8 +287,10 @@ impl Comparison<'_> {
                     self.busy.push(Busy { database: self.database.clone(), listing, keys: busy });
                 }
                 _ => {
-                    let why =
-                        format!("{BUSY_ROWS}, and they were never equal: pause these writers");
+                    let why = format!(
+                        "{BUSY_ROWS}, and the rows never matched: pause the clients that write \
+                         them"
+                    );
                     self.omit(at, self.named(&listing.object), why);
                 }
             }
@@ -306,12 +308,12 @@ impl Comparison<'_> {
             (Some(own), Some(theirs)) => {
                 match own.shown.zip(theirs.shown).filter(|(a, b)| a != b) {
                     Some((a, b)) => (own.label, format!("{source} has {a}, and {here} has {b}")),
-                    None => (own.label, format!("it is not as on {source}")),
+                    None => (own.label, format!("it differs from {source}")),
                 }
             }
-            (Some(own), None) => (own.label, format!("only {source} has it")),
+            (Some(own), None) => (own.label, format!("it exists only on {source}")),
             (None, theirs) => {
-                (theirs.map(|it| it.label).unwrap_or_default(), format!("only {here} has it"))
+                (theirs.map(|it| it.label).unwrap_or_default(), format!("it exists only on {here}"))
             }
         };
         self.differ(at, listing.aspect, self.named(&label), detail, Vec::new());
@@ -336,7 +338,7 @@ impl Comparison<'_> {
         let parts = counts.iter().zip(words).filter(|(count, _)| **count > 0);
         let parts: Vec<_> = parts.map(|(count, word)| format!("{count} {word}")).collect();
         let more = if differing.len() >= ENOUGH { "at least " } else { "" };
-        let detail = format!("{more}{}, against {}", parts.join(", "), self.names[SOURCE]);
+        let detail = format!("{more}{}, compared with {}", parts.join(", "), self.names[SOURCE]);
         self.differ(at, listing.aspect, self.named(&listing.object), detail, keys);
     }
 }

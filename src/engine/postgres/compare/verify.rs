@@ -56,10 +56,14 @@ impl Postgres {
                 "INSERT INTO regent.canary VALUES (4, 0) ON CONFLICT (id) DO UPDATE SET n = canary.n + 1",
             );
             let done = tokio::time::timeout_at(by, link.execute("commit", &sql)).await;
-            done.map_err(|_| SqlError::TimedOut("a commit on the primary"))??;
+            done.map_err(|_| SqlError::TimedOut("commit on the primary"))??;
             get(
                 &link
-                    .row("read the position", "SELECT pg_current_wal_flush_lsn()::text AS at", by)
+                    .row(
+                        "read the primary's LSN",
+                        "SELECT pg_current_wal_flush_lsn()::text AS at",
+                        by,
+                    )
                     .await?,
                 "at",
             )
@@ -142,7 +146,7 @@ impl Servers for Sites<'_> {
     async fn catch_up(&self, _at: usize) -> Result<(), String> {
         let own = "FROM regent.beat WHERE number = (SELECT number FROM regent.site)";
         let sql = format!("SELECT boot, at {own}");
-        let row = self.own.row("read the beat", &sql, Instant::now() + LOGIN).await;
+        let row = self.own.row("read the site's heartbeat", &sql, Instant::now() + LOGIN).await;
         let beat = row.and_then(|row| Ok((get::<i64>(&row, "boot")?, get::<i64>(&row, "at")?)));
         let (boot, at) = beat.map_err(|error| error.words())?;
         // The beat after the visible one may have been committed before this call, so the echo must pass it.
@@ -151,7 +155,7 @@ impl Servers for Sites<'_> {
              WHERE number <> (SELECT number FROM regent.site)",
             regent_core::site::judge::BEAT_EVERY_MS * 1_500
         );
-        until(&self.own, &question, "the streams between the sites are still behind").await
+        until(&self.own, &question, "replication between the sites is still behind").await
     }
 }
 
@@ -192,7 +196,7 @@ impl Postgres {
         let mut config = link::config(&self.options, AGENT, For::Facts)?;
         let own = Link::connect(config.dbname(database), by).await?;
         let sql = "SELECT password, part_column FROM regent.secret, regent.site";
-        let row = own.row("read the site", sql, by).await?;
+        let row = own.row("read the site's state", sql, by).await?;
         let passwords = [
             passfile::password(&self.options.passfile, AGENT)?,
             Secret::of(get(&row, "password")?),
@@ -206,8 +210,8 @@ impl Postgres {
             comparison.sequences().await;
             comparison.tables().await;
             for row in servers.own.rows("list tables", NOT_ADDED, Instant::now() + LOGIN).await? {
-                let why =
-                    "it is not replicated: run `regent partitions add`, or name it under `local`";
+                let why = "the table is not replicated: run `regent partitions add`, or list it \
+                    under `local`";
                 comparison.leave_out(get(&row, "name")?, why);
             }
             if effort.is_deep {

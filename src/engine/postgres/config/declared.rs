@@ -151,7 +151,8 @@ pub(crate) async fn pending(
       source = 'command line' AS is_fixed
       FROM pg_settings WHERE pending_restart OR name = 'server_version'
         OR name = 'shared_preload_libraries' AND source = 'command line' ORDER BY name";
-    let rows = link.rows_of_settings("read what waits for a restart", sql, by).await?;
+    let rows =
+        link.rows_of_settings("read the settings that are pending a restart", sql, by).await?;
     let mut all = Vec::new();
     for row in rows.iter() {
         let name: String = get(row, "name")?;

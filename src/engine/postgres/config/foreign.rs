@@ -24,7 +24,7 @@ pub(crate) fn fit(options: &Options, dir: &Path, owner: Owner) -> Result<(), Dis
     let (config, auto) = (dir.join("postgresql.conf"), dir.join(alter_system::FILE));
     if !config.exists() {
         tracing::warn!(
-            "the source keeps its configuration outside of its data directory; using only the \
+            "the source server keeps its configuration outside its data directory; using only the \
              declared settings"
         );
     }
@@ -40,7 +40,7 @@ pub(crate) fn fit(options: &Options, dir: &Path, owner: Owner) -> Result<(), Dis
     let settings = Vec::from_iter(left.iter().map(|(key, _)| key.as_str())).join(", ");
     tracing::info!(
         settings,
-        "these settings belong to the source's hosts; leaving them out of the copy"
+        "these settings are specific to the source server's hosts; leaving them out of the clone"
     );
     durable::write(
         &config,

@@ -205,8 +205,8 @@ pub(crate) async fn put_back(
         copy(&kept.join(file), &dir.join(file), owner)?;
     }
     let Err(why) = trial_start::setting(programs, dir, None, "port").await? else { return Ok(()) };
-    let (kept, settings) = (kept.display(), "the settings of the primary are in force");
-    tracing::error!(why, "PostgreSQL refuses this host's own settings: {settings}, see {kept}");
+    let (kept, settings) = (kept.display(), "using the primary's settings instead");
+    tracing::error!(why, "PostgreSQL rejects this host's own settings; {settings}, see {kept}");
     durable::write(&dir.join(AUTO), &theirs.1.unwrap_or_default(), owner)?;
     fit(dir, owner, &theirs.0.unwrap_or_default())
 }

@@ -60,7 +60,9 @@ pub(crate) fn lacking(
             _ if COMMANDS.contains(&whose) => path.metadata().err().map(|it| it.kind().to_string()),
             _ if OF_TLS.contains(&whose) && path.is_file() => {
                 match std::fs::read(&path).map(is_pem) {
-                    Ok(is_pem) => (!is_pem).then(|| "it has no whole PEM section".to_owned()),
+                    Ok(is_pem) => {
+                        (!is_pem).then(|| "it contains no complete PEM section".to_owned())
+                    }
                     Err(error) => Some(error.kind().to_string()),
                 }
             }
@@ -68,14 +70,15 @@ pub(crate) fn lacking(
         };
         let path = path.display();
         found.extend(
-            why.map(|why| format!("this host cannot use {path}, which {whose} names: {why}")),
+            why.map(|why| format!("this host cannot use {path}, which {whose} refers to: {why}")),
         );
     }
     let checks_clients =
         has_method(&rules, |it| it == "cert" || it.starts_with("clientcert=verify"));
     if has_tls && checks_clients && value("ssl_ca_file").is_none() {
         found.push(
-            "an access rule checks certificates, and this host has no ssl_ca_file".to_owned(),
+            "an access rule requires client certificates, but ssl_ca_file is not set on this host"
+                .to_owned(),
         );
     }
     found.dedup();
@@ -92,7 +95,9 @@ pub(crate) fn lacking_maps(of_host: &[Rule], declared: &[String], lines: &[Strin
         |name: &str| of_host.iter().chain(&declared).any(|map| map[0].trim_matches('"') == name);
     let lacking = named.into_iter().filter(|name| !is_there(name));
     lacking
-        .map(|name| format!("pg_ident.conf lacks the map {name}, which an access rule names"))
+        .map(|name| {
+            format!("an access rule refers to the map {name}, which is not in pg_ident.conf")
+        })
         .collect()
 }
 
@@ -108,19 +113,22 @@ mod tests {
             lacking(dir, (&asked.collect(), has_tls), &[rule.to_owned()]).join("; ")
         };
         let empty = found(&[("ssl_ca_file", "lib.rs")], true, "");
-        assert!(empty.ends_with("no whole PEM section"), "{empty}");
+        assert!(empty.ends_with("no complete PEM section"), "{empty}");
         let archiver = [(ARCHIVE, "/absent/push %p"), ("archive_mode", "on")];
         assert!(found(&archiver, false, "").contains("/absent/push, which archive_command"));
         assert_eq!(found(&archiver[..1], false, ""), "");
         // This file has the end of a PEM section.
         let crl = [("ssl_ca_file", "postgres/config/named_files.rs"), ("ssl_crl_file", "root.crl")];
-        assert!(found(&crl, true, "").contains("root.crl, which ssl_crl_file names"));
+        assert!(found(&crl, true, "").contains("root.crl, which ssl_crl_file refers to"));
         assert_eq!(found(&crl, false, ""), "");
         let keytab = [(KEYTAB, "FILE:/absent/pg.keytab")];
         assert!(found(&keytab, false, "host all all all gss").contains(" /absent/pg.keytab,"));
         assert_eq!(found(&keytab, false, "host gss all all md5 # gss @x"), "");
         assert!(found(&[], false, "host all @lib.rs,@admins all md5").ends_with("not found"));
-        assert!(found(&[], true, "hostssl all all all cert").ends_with("no ssl_ca_file"));
+        assert!(
+            found(&[], true, "hostssl all all all cert")
+                .ends_with("ssl_ca_file is not set on this host")
+        );
         assert_eq!(found(&crl[..1], true, "hostssl all @lib.rs all cert"), "");
     }
 

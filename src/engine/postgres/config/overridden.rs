@@ -103,13 +103,14 @@ impl Postgres {
             let sentence = if let Some(value) = removed.get(name).filter(differs) {
                 let why = why.unwrap_or("a newer declaration sets it");
                 format!(
-                    "the agent has removed {} of ALTER SYSTEM, because {why}; {reset} ends this notice",
+                    "the agent removed {}, set with ALTER SYSTEM, because {why}; run {reset} to \
+                     clear this notice",
                     said(value)
                 )
             } else if let (Some(why), Some(value)) = (why, asked.get(name).filter(differs)) {
                 format!("the agent overrides {}, because {why}", said(value))
             } else if let (true, Some(value)) = (is_altered, declared.get(name).filter(differs)) {
-                format!("ALTER SYSTEM overrides {} of the declaration: use {reset}", said(value))
+                format!("ALTER SYSTEM overrides the declared {}: run {reset}", said(value))
             } else {
                 continue;
             };

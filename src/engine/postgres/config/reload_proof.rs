@@ -7,7 +7,7 @@ use crate::postgres::connection::link::{Link, get, pause};
 use crate::postgres::connection::ping;
 use crate::postgres::options::Options;
 
-pub(crate) const READS: &str = "the server reads its settings";
+pub(crate) const READS: &str = "confirm that PostgreSQL has reloaded its settings";
 
 /// Inode, size and time of change of each file with settings.
 pub(crate) type Files = [Option<(u64, u64, i64, i64)>; 3];

@@ -2,12 +2,13 @@
 
 use crate::postgres::names::MARK;
 
-const CLOSED: &str = "the server is closed on disk, and each start takes the agent's file";
-const DURABLE: &str = "a crash could lose acknowledged commits otherwise";
-const ROLE: &str = "the role of the instance decides it";
-const TLS: &str = "[postgres.tls] in the agent's file sets it";
-const SENDERS: &str = "postgres.max_senders in the agent's file sets it";
-const TIMES: &str = "a role change needs this value to be quick";
+const CLOSED: &str = "Regent blocks clients in the config files, and passes this value from the \
+    agent's config file at every start";
+const DURABLE: &str = "a crash could otherwise lose acknowledged commits";
+const ROLE: &str = "it depends on whether the instance is the primary or a standby";
+const TLS: &str = "[postgres.tls] in the agent's config file sets it";
+const SENDERS: &str = "postgres.max_senders in the agent's config file sets it";
+const TIMES: &str = "a fast failover or switchover needs Regent's value";
 
 /// Settings with which Regent steers replication. Other tools leave them behind, and none is worth a report.
 pub(crate) const OF_THE_ROLE: [&str; 5] = [
@@ -22,31 +23,34 @@ pub(crate) const OF_THE_ROLE: [&str; 5] = [
 const ALWAYS: [(&str, &str); 22] = [
     ("fsync", DURABLE),
     ("full_page_writes", DURABLE),
-    ("hot_standby", "the agent must be able to ask a standby"),
+    ("hot_standby", "the agent must be able to query a standby"),
     ("listen_addresses", CLOSED),
     ("max_replication_slots", SENDERS),
     ("max_slot_wal_keep_size", "the declaration sets it, or else postgres.slot_keep_mib"),
     ("max_wal_senders", SENDERS),
-    ("port", "postgres.port in the agent's file sets it"),
-    ("restart_after_crash", "a primary may start only with a lease"),
-    ("restore_command", "only postgres.restore_command in the agent's file may set it"),
+    ("port", "postgres.port in the agent's config file sets it"),
+    ("restart_after_crash", "a primary may start only while it holds a lease"),
+    ("restore_command", "only postgres.restore_command in the agent's config file may set it"),
     ("ssl", TLS),
     ("ssl_cert_file", TLS),
     ("ssl_key_file", TLS),
-    ("synchronous_commit", "a failover could lose acknowledged commits otherwise"),
-    ("synchronous_standby_names", "the sync set decides it"),
-    ("track_activities", "a role change looks at what the server's processes do"),
+    ("synchronous_commit", "a failover could otherwise lose acknowledged commits"),
+    ("synchronous_standby_names", "Regent manages the synchronous standbys"),
+    (
+        "track_activities",
+        "a failover or switchover needs to see what PostgreSQL's processes are doing",
+    ),
     ("unix_socket_directories", CLOSED),
-    ("wal_keep_size", "postgres.wal_keep_mib in the agent's file sets it"),
-    ("wal_level", "postgres.wal_level in the agent's file sets it"),
-    ("wal_log_hints", "a rewind needs it"),
+    ("wal_keep_size", "postgres.wal_keep_mib in the agent's config file sets it"),
+    ("wal_level", "postgres.wal_level in the agent's config file sets it"),
+    ("wal_log_hints", "pg_rewind needs it"),
     ("wal_receiver_status_interval", TIMES),
     ("wal_retrieve_retry_interval", TIMES),
 ];
 
 /// Regent needs these values in some states of a standby. Only the first two last beyond a role change.
 const AT_TIMES: [(&str, &str, Option<&str>); 6] = [
-    ("hot_standby_feedback", "on", Some("the standby's copies of logical slots need it")),
+    ("hot_standby_feedback", "on", Some("logical slots synchronized to the standby need it")),
     ("wal_receiver_timeout", "2s", Some("a standby must notice a dead primary")),
     ("default_transaction_isolation", "serializable", None),
     ("max_standby_archive_delay", "0", None),
@@ -70,7 +74,7 @@ pub(crate) fn of(key: &str, value: &str, archive_command: &str) -> Need {
     if OF_THE_ROLE.contains(&key) {
         Need::Always(ROLE)
     } else if matches!(key, "archive_mode" | "archive_command") && archive_command.ends_with(MARK) {
-        Need::Always("[backup] in the agent's file sets it")
+        Need::Always("[backup] in the agent's config file sets it")
     } else if let Some((_, why)) = ALWAYS.iter().find(|(name, _)| *name == key) {
         Need::Always(why)
     } else {

@@ -89,7 +89,10 @@ pub(crate) async fn review(pg: &Postgres, anew: bool) -> Result<Review, DiskErro
         && let Ok(link) = pg.monitor(by).await
         && let Err(error) = standby_minimums::keep(&pg.options, pg.programs(), &link, by).await
     {
-        tracing::debug!(%error, "the settings of this run were not kept");
+        tracing::debug!(
+            %error,
+            "cannot save the running settings as a fallback for the next start"
+        );
     }
     *last = LastReview { files: prints, found: Some((Instant::now(), found.clone())), ran: runs };
     Ok(found)
@@ -117,7 +120,7 @@ pub(crate) async fn look(pg: &Postgres) -> Result<Review, DiskError> {
             Ok(low) => review.low = low,
             Err(why) => {
                 review.is_deaf = true;
-                let what = "PostgreSQL refuses its configuration, and with it every change";
+                let what = "PostgreSQL rejects its configuration, so no setting can be changed";
                 review.faults.push(format!("{what}: {why}"));
             }
         }
@@ -126,7 +129,7 @@ pub(crate) async fn look(pg: &Postgres) -> Result<Review, DiskError> {
         && let Ok(Some(why)) =
             crate::postgres::config::libraries::fault_of_start(options, programs).await
     {
-        review.faults.push(format!("{why}; a start uses the libraries of the last run"));
+        review.faults.push(format!("{why}; the next start will use the libraries of the last run"));
     }
     let verdict = hba_rules::judge(options, programs).await?;
     let is_on = |setting: Result<String, String>| setting.is_ok_and(|value| value == "on");
@@ -148,12 +151,13 @@ pub(crate) async fn look(pg: &Postgres) -> Result<Review, DiskError> {
 fn rules(review: &mut Review, options: &Options, verdict: &Verdict, has_tls: bool) {
     let refused = verdict.refused();
     if !refused.is_empty() && hba_rules::shuts_out(options) {
-        let why = "there are no valid access rules, and never were any: clients are kept out";
+        let why = "clients cannot connect: the access rules are invalid, and there are no earlier \
+            valid rules to fall back on";
         review.shuts_out.push(why.to_owned());
     }
     if !refused.is_empty() && hba_rules::is_replaced(options) && !hba_rules::shuts_out(options) {
         let first = &refused[0];
-        review.access.push(format!("{first}; the last valid rules stay in force"));
+        review.access.push(format!("{first}; the last valid rules stay in effect"));
         review.access.extend(refused.into_iter().skip(1));
     } else {
         review.access.extend(refused);
@@ -181,7 +185,7 @@ fn certificates(review: &mut Review, options: &Options, verdict: &Verdict) {
             let (from, to) = (valid.not_before, valid.not_after);
             let path = files.cert.display();
             let why =
-                format!("{path} is valid from {from} to {to} only: other instances refuse it");
+                format!("{path} is valid only from {from} to {to}, so other instances reject it");
             review.faults.push(format!("postgres.tls.cert: {why}"));
         }
     }
@@ -192,7 +196,8 @@ fn passwords(review: &mut Review, options: &Options, programs: &Programs) {
     let path = &options.passfile;
     let mut fault = |why: String| review.faults.push(format!("postgres.passfile: {why}"));
     if matches!(path.try_exists(), Ok(false)) {
-        let fix = "copy it from another host; `regent agent init` and `adopt` write the first one";
+        let fix = "copy it from another host; on the first host, `regent agent init` or `adopt` \
+            creates it";
         return fault(format!("{} does not exist: {fix}", path.display()));
     }
     for role in [AGENT, REPLICATION, REWIND] {
@@ -228,7 +233,8 @@ async fn addresses(review: &mut Review, options: &Options, link: Option<&Link>) 
         let found: Vec<SocketAddr> = match regent_names::resolve(listen).await {
             Ok(found) => found.into_iter().map(|address| (address, 0).into()).collect(),
             Err(error) => {
-                let why = format!("postgres.listen_host: {listen} is not known here: {error}");
+                let why =
+                    format!("postgres.listen_host: cannot resolve {listen} on this host: {error}");
                 review.shuts_out.push(why);
                 continue;
             }
@@ -244,7 +250,7 @@ async fn addresses(review: &mut Review, options: &Options, link: Option<&Link>) 
             if let Some(link) = link.filter(|_| !address.ip().is_unspecified()) {
                 let at = SocketAddr::new(address.ip(), options.port).to_string();
                 if is_deaf(&at, link).await {
-                    let why = format!("PostgreSQL does not listen at {at}: it needs a new start");
+                    let why = format!("PostgreSQL is not listening on {at}: restart it");
                     review.shuts_out.push(why);
                 }
             }
@@ -258,14 +264,14 @@ async fn is_deaf(address: &str, link: &Link) -> bool {
     let answer = timeout(ANSWER, ping::knock(address)).await;
     let refused = |error: &std::io::Error| error.kind() == ErrorKind::ConnectionRefused;
     matches!(&answer, Ok(Err(error)) if refused(error))
-        && link.row("ask anything", "SELECT 1", Instant::now() + ANSWER).await.is_ok()
+        && link.row("run a test query", "SELECT 1", Instant::now() + ANSWER).await.is_ok()
 }
 
 /// A server with a socket directory that it cannot use does not start.
 fn sockets(review: &mut Review, options: &Options) {
     let Some(dir) = &options.socket_dir else { return };
     if !dir.is_dir() {
-        let why = format!("postgres.socket_dir: {} is no directory", dir.display());
+        let why = format!("postgres.socket_dir: {} is not a directory", dir.display());
         review.faults.push(why);
     }
 }

@@ -132,7 +132,8 @@ fn failed(what: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> Dis
 
 fn give(path: &Path, owner: Owner) -> Result<(), DiskError> {
     let Some((uid, gid)) = owner else { return Ok(()) };
-    std::os::unix::fs::chown(path, Some(uid), Some(gid)).map_err(failed("give away", path))
+    std::os::unix::fs::chown(path, Some(uid), Some(gid))
+        .map_err(failed("change the owner of", path))
 }
 
 fn make_dir(path: &Path, owner: Owner) -> Result<(), DiskError> {
@@ -240,7 +241,7 @@ pub(crate) async fn judge(
     let log = run(programs, &scratch.0, &path, &maps, None).await?;
     let judgement = read(&log, &path, &maps).ok_or_else(|| DiskError::Program {
         program: "postgres".to_owned(),
-        status: "no word of its rules".to_owned(),
+        status: "no result for the access rules".to_owned(),
         last_lines: first_fault(&log),
     })?;
     Ok(Judgement { tls, ..judgement })
@@ -415,7 +416,7 @@ fn read(log: &str, rules: &Path, maps: &Path) -> Option<Judgement> {
         }
     }
     if refused && judgement.refused.is_empty() {
-        judgement.refused.push((0, "the server does not load them".to_owned()));
+        judgement.refused.push((0, "PostgreSQL cannot load the rules".to_owned()));
     }
     Some(judgement)
 }

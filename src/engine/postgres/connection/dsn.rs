@@ -23,7 +23,7 @@ pub enum LoginError {
     #[error(transparent)]
     Authorities(DiskError),
     /// TLS is required, and no authority is named.
-    #[error("sslmode=require needs the authority that signed the servers")]
+    #[error("sslmode=require needs the CA certificate that signed the servers' certificates")]
     NoAuthority,
 }
 

@@ -211,7 +211,9 @@ impl Link {
         by: Instant,
     ) -> Result<Self, SqlError> {
         if options.outside(&source.host, source.port).is_some() {
-            return Err(SqlError::Source(std::io::Error::other("Regent runs no SQL there")));
+            return Err(SqlError::Source(std::io::Error::other(
+                "Regent does not run SQL on an external primary",
+            )));
         }
         let password = passfile::password(&options.passfile, REWIND)?;
         Self::reach_as(options, source, (REWIND, &password, "postgres"), patience, by).await
@@ -248,7 +250,7 @@ impl Link {
         by: Instant,
     ) -> Result<Self, SqlError> {
         let found = timeout_at(by, regent_names::resolve(&source.host)).await;
-        let found = found.map_err(|_| SqlError::TimedOut("looking the host up"))?;
+        let found = found.map_err(|_| SqlError::TimedOut("resolve the host name"))?;
         // For a name that does not resolve, the driver has the error.
         let addresses = found.unwrap_or_default();
         for address in &addresses {
@@ -277,7 +279,7 @@ impl Link {
     {
         let (client, mut connection) = timeout_at(by, config.connect(tls))
             .await
-            .map_err(|_| SqlError::TimedOut("opening a session"))?
+            .map_err(|_| SqlError::TimedOut("connect to PostgreSQL"))?
             .map_err(SqlError::Connect)?;
         let warnings = Arc::new(Mutex::new(Vec::new()));
         let heard = Arc::clone(&warnings);

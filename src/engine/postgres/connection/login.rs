@@ -23,13 +23,13 @@ pub(crate) async fn probe(options: &Options, by: Instant) -> Result<Login, SqlEr
             let own = format!("127.0.0.1:{}", options.port);
             return Err(match timeout_at(by, ping::knock(&own)).await {
                 Ok(Ok(())) => SqlError::NoPassword(error),
-                _ => SqlError::TimedOut("knocking at the server"),
+                _ => SqlError::TimedOut("check whether PostgreSQL responds"),
             });
         }
         Err(error) => return Err(error),
     };
     let link = Link::connect_own(&config, &options.data_dir, by).await?;
-    let row = link.row("ask anything", ASK, by).await?;
+    let row = link.row("run a test query", ASK, by).await?;
     let read_only = get::<String>(&row, "default_transaction_read_only")? == "on";
     Ok(Login { took: began.elapsed(), read_only })
 }
@@ -44,5 +44,5 @@ pub(crate) async fn why_slow(link: &Link, by: Instant) -> Result<Option<String>,
                  WHERE backend_type = 'client backend') it
          WHERE wait_event_type IN ('Lock', 'LWLock', 'IO')
          GROUP BY wait_event ORDER BY count(*) DESC LIMIT 1)) AS why";
-    get(&link.row("ask why logins wait", ASK, by).await?, "why")
+    get(&link.row("find out why logins are waiting", ASK, by).await?, "why")
 }

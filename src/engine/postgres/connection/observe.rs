@@ -58,7 +58,7 @@ pub(crate) async fn has_taken_over(
     by: Instant,
 ) -> Result<bool, SqlError> {
     let sql = "SELECT obj_description(oid, 'pg_namespace') AS tag FROM pg_namespace WHERE nspname = 'regent'";
-    let rows = link.rows_again("look for the takeover", sql, by).await?;
+    let rows = link.rows_again("check whether the takeover has happened", sql, by).await?;
     let tag = rows.first().map(|row| get::<Option<String>>(row, "tag")).transpose()?.flatten();
     Ok(tag.is_some_and(|tag| borrowed.tags.contains(&tag)))
 }
@@ -128,7 +128,7 @@ fn slots(row: &Row, end: Lsn) -> Result<Vec<(Slot, Option<i32>)>, SqlError> {
 /// The roles and databases that lower `synchronous_commit`.
 async fn overrides(link: &Link, by: Instant) -> Result<Vec<Override>, SqlError> {
     let mut all = Vec::new();
-    for row in &link.rows_again("read the overrides", OVERRIDES, by).await? {
+    for row in &link.rows_again("read the overridden settings", OVERRIDES, by).await? {
         let value: String = get(row, "value")?;
         if TOO_LOW.contains(&value.to_ascii_lowercase().as_str()) {
             all.push(Override { role: get(row, "role")?, database: get(row, "database")?, value });
@@ -146,7 +146,7 @@ async fn room(pg: &Postgres) -> Result<u64, DiskError> {
     let free = pg.disk(|options, _| {
         let dir = &options.data_dir;
         let stat = rustix::fs::statvfs(dir).map_err(|e| DiskError::Io {
-            what: "look at the file system of",
+            what: "inspect the file system of",
             path: dir.clone(),
             source: e.into(),
         })?;
@@ -183,10 +183,10 @@ async fn observe(
     disk_free_bytes: u64,
     by: Instant,
 ) -> Result<Observation, SqlError> {
-    let rows = link.rows_again("read the state", FACTS, by);
+    let rows = link.rows_again("read PostgreSQL's state", FACTS, by);
     let (rows, epoch) = tokio::join!(biased; rows, epoch(options, link, by));
     let rows = rows?;
-    let facts = rows.first().ok_or(SqlError::Hidden("read the state"))?;
+    let facts = rows.first().ok_or(SqlError::Hidden("the server's state"))?;
     let receiver =
         get::<Option<i32>>(facts, "receiver")?.map(|pid| receiver(facts, pid)).transpose()?;
     let in_recovery: bool = get(facts, "in_recovery")?;

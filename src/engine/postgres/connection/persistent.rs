@@ -39,9 +39,9 @@ impl PersistentSession {
 
     /// The session.
     pub(crate) async fn link(&self, options: &Options, by: Instant) -> Result<Arc<Link>, SqlError> {
-        let mut held = timeout_at(by, self.held.lock())
-            .await
-            .map_err(|_| SqlError::TimedOut("another session is being opened"))?;
+        let mut held = timeout_at(by, self.held.lock()).await.map_err(|_| {
+            SqlError::TimedOut("connect to PostgreSQL (an earlier attempt is still in progress)")
+        })?;
         // The failure of an earlier caller's login says nothing of the server as it is now.
         if let Some(login) = held.login.take_if(|login| login.is_finished()) {
             held.link = crate::postgres::task::joined(login.await).await.ok().map(Arc::new);
@@ -59,7 +59,7 @@ impl PersistentSession {
             }
         };
         let ended =
-            timeout_at(by, login).await.map_err(|_| SqlError::TimedOut("opening a session"))?;
+            timeout_at(by, login).await.map_err(|_| SqlError::TimedOut("connect to PostgreSQL"))?;
         held.login = None;
         let link = Arc::new(crate::postgres::task::joined(ended).await?);
         held.link = Some(Arc::clone(&link));

@@ -52,7 +52,7 @@ impl Postgres {
         let link = Link::reach(&self.options, &source, within, by).await;
         self.refusals.note(REWIND, link.as_ref().err());
         let link = link?;
-        link.row("limit the session for pings", ENDS, by).await?;
+        link.row("set limits on the session for pings", ENDS, by).await?;
         Ok(Box::new(link))
     }
 }

@@ -59,7 +59,7 @@ impl Session {
     /// # Errors
     /// [`SqlError`].
     pub async fn prepare(&self) -> Result<(), SqlError> {
-        self.ask("make the probe's table", CREATE).await.map(drop)
+        self.ask("create the drill's test table", CREATE).await.map(drop)
     }
 
     /// Commits one row.

@@ -58,7 +58,9 @@ impl Repeated {
         sql: &'static str,
     ) -> Result<Arc<[Row]>, Error> {
         // The time is read first, so a reload between the two queries causes another run.
-        let loaded = self.rows(client, "ask for reloads", "SELECT pg_conf_load_time()").await?;
+        let loaded = self
+            .rows(client, "check for configuration reloads", "SELECT pg_conf_load_time()")
+            .await?;
         let loaded: Option<SystemTime> = loaded.first().map(|row| row.try_get(0)).transpose()?;
         let kept = self.settings.lock().get(sql).cloned();
         if let Some((_, rows)) = kept.filter(|(at, _)| Some(*at) == loaded) {

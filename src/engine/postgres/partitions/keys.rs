@@ -77,11 +77,14 @@ pub(super) fn unique(table: &Table, key: &Key, part: &str) -> Option<Finding> {
     let is_parents = table.references.iter().any(|it| it.columns.starts_with(&key.columns));
     if key.is_primary && key.columns.len() == 1 && is_number() && !is_parents {
         return Some(finding(
-            "give its column a sequence as the default, or name the table with --shared".to_owned(),
+            "give its column a sequence as the default, or list the table in --shared".to_owned(),
         ));
     }
-    let by_hand =
-        || finding(format!("add {part} to it in a planned stop, or name the table with --shared"));
+    let by_hand = || {
+        finding(format!(
+            "add {part} to this key during planned downtime, or list the table in --shared"
+        ))
+    };
     if table.it.has_leaves
         || key.is_exclusion
         || key.is_deferrable
@@ -101,7 +104,7 @@ pub(super) fn unique(table: &Table, key: &Key, part: &str) -> Option<Finding> {
         ),
     };
     let advice = format!(
-        "{old} is then unique only within a partition, and ON CONFLICT must name {part} too"
+        "{old} is then unique only within a partition, and ON CONFLICT must include {part} too"
     );
     Some(
         build(finding(advice), table, key, part)
@@ -121,12 +124,14 @@ pub(super) fn foreign(
         (Kind::Divided, Kind::Divided) => {}
         _ => {
             let (from, to) = (kind.as_str(), parent_kind.as_str());
-            let problem =
-                format!("{} leads from a {from} table to the {to} table {}", it.name, it.parent);
+            let problem = format!(
+                "foreign key {} points from a {from} table to the {to} table {}",
+                it.name, it.parent
+            );
             return Some(Finding::new(
                 "foreign_key",
                 problem,
-                "give both tables one kind, or drop the foreign key",
+                "make both tables the same kind, or drop the foreign key",
             ));
         }
     }
@@ -134,16 +139,22 @@ pub(super) fn foreign(
     let is_paired = it.columns.iter().zip(&it.parent_columns).any(|pair| pair == (part, part));
     if is_paired {
         let clears = sets(&it.on_update) || sets(&it.on_delete) && it.cleared.contains(part);
-        let advice = "list the other columns after ON DELETE SET, and use no ON UPDATE SET";
+        let advice =
+            "list only the other columns after ON DELETE SET, and do not use ON UPDATE SET";
         return clears.then(|| {
-            Finding::new("foreign_key", format!("{} would overwrite {part}", it.name), advice)
+            Finding::new(
+                "foreign_key",
+                format!("foreign key {} would overwrite the partition column {part}", it.name),
+                advice,
+            )
         });
     }
     let problem =
         format!("the other site could delete the row of {} that {} refers to", it.parent, it.name);
     let finding = Finding::new("foreign_key", problem, "");
     let advice = format!(
-        "add {part} to both of its ends in a planned stop, or name {} with --shared",
+        "add {part} to both sides of the foreign key during planned downtime, or list {} in \
+         --shared",
         it.parent
     );
     Some(

@@ -35,10 +35,10 @@ pub enum NameError {
     #[error("the database has no table {0}")]
     Unknown(String),
     /// Tables of several schemas have it.
-    #[error("several schemas have a table {0}: write its schema too")]
+    #[error("several schemas have a table {0}: qualify the name with its schema")]
     Ambiguous(String),
     /// It is named as shared, and is local.
-    #[error("{0} cannot be shared: it is named as local, is unlogged, or belongs to an extension")]
+    #[error("{0} cannot be shared: it is listed as local, is unlogged, or belongs to an extension")]
     Local(String),
 }
 
@@ -128,17 +128,22 @@ fn of_server(catalog: &Catalog) -> Vec<Finding> {
     for name in &server.subscriptions {
         let problem =
             format!("the rows that subscription {name} writes would not reach the other site");
-        found.push(Finding::new("subscription", problem, "move it to another database"));
+        found.push(Finding::new(
+            "subscription",
+            problem,
+            "move the subscription to another database",
+        ));
     }
     let columns = catalog.tables.values().flat_map(|table| &table.columns);
     let defaults: BTreeSet<_> = columns.filter_map(|it| it.sequence.as_ref()).collect();
     for name in server.unstrided.iter().filter(|name| !defaults.contains(name)) {
         let advice = format!(
-            "it is no column's plain default: see what uses it, and make it count by {STRIDE}"
+            "the sequence is not simply a column's default: check what uses it, and set its \
+             increment to {STRIDE}"
         );
         found.push(Finding::new(
             "sequence",
-            format!("both sites would draw the same numbers from {name}"),
+            format!("both sites would get the same numbers from sequence {name}"),
             advice,
         ));
     }
@@ -158,19 +163,22 @@ fn column(table: &Table, server: &Server) -> Option<Finding> {
     let Some(column) = table.column(part) else {
         // A constant default rewrites no row.
         let add = alter(format!("ADD COLUMN {part} integer NOT NULL DEFAULT 1"));
-        let finding = |advice| Finding::new("column", format!("it has no column {part}"), advice);
+        let finding = |advice| {
+            Finding::new("column", format!("the table has no partition column {part}"), advice)
+        };
         return Some(match &server.namesake {
-            Some(function) => {
-                finding(format!("it would hide an argument of {function}: use --column"))
-            }
+            Some(function) => finding(format!(
+                "a column of that name would hide an argument of {function}: choose another name \
+                 with --column"
+            )),
             None if table.it.is_published => {
-                finding(format!("run this at its subscribers first, then here: {add}"))
+                finding(format!("run this on the table's subscribers first, then here: {add}"))
             }
             None => finding(String::new()).then(Stage::Columns, add),
         });
     };
     if column.type_name != "integer" || column.is_generated || column.sequence.is_some() {
-        let problem = format!("its column {part} is no plain integer");
+        let problem = format!("the partition column {part} is not a plain integer");
         return Some(Finding::new("column", problem, "choose another name with --column"));
     }
     // With a valid CHECK, SET NOT NULL does not read the table under its lock.
@@ -181,30 +189,29 @@ fn column(table: &Table, server: &Server) -> Option<Finding> {
         "DROP CONSTRAINT regent_not_null".to_owned(),
     ];
     let advice = format!(
-        "let each writer set it, and fill the old rows. Then: {};",
+        "make every writer set the column, and fill it in existing rows. Then run: {};",
         steps.map(alter).join("; ")
     );
     (!column.not_null)
-        .then(|| Finding::new("column", format!("its column {part} may be null"), advice))
+        .then(|| Finding::new("column", format!("the partition column {part} allows NULL"), advice))
 }
 
 /// What logical replication and the guard need of any table.
 fn replication(table: &Table) -> Vec<Finding> {
     let mut found = Vec::new();
     if !table.it.has_primary_key {
-        let problem = "without an immediate primary key, UPDATE fails on a replicated table";
-        found.push(Finding::new("primary_key", problem, "add one, or name the table with --local"));
+        let problem = "UPDATE fails on a replicated table that has no non-deferrable primary key";
+        found.push(Finding::new("primary_key", problem, "add one, or list the table in --local"));
     } else if table.it.lacks_identity {
         let statement = format!("ALTER TABLE {} REPLICA IDENTITY DEFAULT", table.it.name);
         found.push(
-            Finding::new("replica_identity", "it has no replica identity", "")
+            Finding::new("replica_identity", "the table has no replica identity", "")
                 .then(Stage::Columns, statement),
         );
     }
     if let Some(column) = &table.it.generated_key {
-        let problem =
-            format!("its key has the generated column {column}, which replication does not send");
-        found.push(Finding::new("replica_identity", problem, "give it a key of plain columns"));
+        let problem = format!("the key's generated column {column} is not replicated");
+        found.push(Finding::new("replica_identity", problem, "use a key without such columns"));
     }
     let is_unfit =
         |it: &&Column| table.it.has_full_identity && (it.is_computed || it.lacks_equality);
@@ -224,8 +231,8 @@ fn replication(table: &Table) -> Vec<Finding> {
     if table.it.forces_policies {
         found.push(Finding::new(
             "row_security",
-            "PostgreSQL applies no changes to a table with FORCE ROW LEVEL SECURITY",
-            "give it to an owner with BYPASSRLS that the application does not log in as",
+            "PostgreSQL does not apply replicated changes to a table with FORCE ROW LEVEL SECURITY",
+            "change its owner to a role with BYPASSRLS that the application does not log in as",
         ));
     }
     if let Some(leaf) = &table.it.odd_leaf {
@@ -236,12 +243,8 @@ fn replication(table: &Table) -> Vec<Finding> {
         ));
     }
     if table.it.inherits {
-        let advice = "use PARTITION BY, or name the table with --local";
-        found.push(Finding::new(
-            "inheritance",
-            "it inherits from a table, or a table from it",
-            advice,
-        ));
+        let advice = "use PARTITION BY, or list the table in --local";
+        found.push(Finding::new("inheritance", "the table uses inheritance", advice));
     }
     for trigger in &table.triggers {
         let name = &trigger.bare;
@@ -254,7 +257,7 @@ fn replication(table: &Table) -> Vec<Finding> {
             found.push(Finding::new(
                 "trigger",
                 problem,
-                format!("give it a name that sorts before {GUARD}"),
+                format!("rename the trigger so that it sorts before {GUARD}"),
             ));
         }
     }
@@ -264,10 +267,16 @@ fn replication(table: &Table) -> Vec<Finding> {
 /// PostgreSQL applies the other site's rows with an empty search path.
 fn search_path(function: &Pathless) -> Finding {
     let Pathless { name, word, path } = function;
-    let problem =
-        format!("{name} names {word} without a schema, and would fail for the other site's rows");
+    let problem = format!(
+        "{name} refers to {word} without a schema, and would fail for rows replicated from the \
+         other site"
+    );
     match path {
-        None => Finding::new(SEARCH_PATH, problem, "write the schema, or SET its search_path"),
+        None => Finding::new(
+            SEARCH_PATH,
+            problem,
+            "add the schema name, or SET the function's search_path",
+        ),
         Some(path) => Finding::new(SEARCH_PATH, problem, "")
             .then(Stage::Columns, format!("ALTER FUNCTION {name} SET search_path = {path}")),
     }
@@ -277,10 +286,11 @@ fn search_path(function: &Pathless) -> Finding {
 /// because its owner can change.
 fn sequence(table: &Table, column: &Column, server: &Server) -> Option<Finding> {
     let name = column.sequence.as_ref().filter(|_| column.increment != Some(STRIDE))?;
-    let problem = format!("both sites would draw the same {} from {name}", column.name);
+    let problem =
+        format!("both sites would get the same values for {} from sequence {name}", column.name);
     if column.increment != Some(1) {
-        let advice =
-            "it cycles, or has an increment that the application may rely on: make it count by 1";
+        let advice = "the sequence cycles, or has an increment that the application may rely on: \
+            make it increment by 1";
         return Some(Finding::new("sequence", problem, advice));
     }
     let most = column.most.min(match column.type_name.as_str() {
@@ -288,13 +298,21 @@ fn sequence(table: &Table, column: &Column, server: &Server) -> Option<Finding> 
         "integer" => i32::MAX.into(),
         _ => i64::MAX,
     });
-    let widen = "make column and sequence bigint";
+    let widen = "change the column and the sequence to bigint";
     let advice = match most.cmp(&i32::MAX.into()) {
         Ordering::Less => {
-            return Some(Finding::new("sequence", problem, format!("it ends at {most}: {widen}")));
+            return Some(Finding::new(
+                "sequence",
+                problem,
+                format!("its maximum is only {most}: {widen}"),
+            ));
         }
         Ordering::Equal => {
-            format!("{} then reaches {most} {STRIDE} times as fast: {widen} in time", column.name)
+            format!(
+                "{} will then reach its maximum of {most} {STRIDE} times as fast: {widen} before \
+                 it does",
+                column.name
+            )
         }
         Ordering::Greater => String::new(),
     };

@@ -124,7 +124,7 @@ pub(crate) async fn survey(
     let cluster = match pg_control::discover(options, programs).await? {
         Discovery::Cluster(cluster) => cluster,
         Discovery::Empty => {
-            survey.obstacles.push(format!("{} holds no cluster", dir.display()));
+            survey.obstacles.push(format!("{} contains no PostgreSQL cluster", dir.display()));
             return Ok(survey);
         }
         Discovery::Unsafe { why } => {
@@ -132,17 +132,21 @@ pub(crate) async fn survey(
             return Ok(survey);
         }
         Discovery::Quarantined { interrupted } => {
-            survey.obstacles.push(format!("{interrupted} was interrupted here"));
+            survey.obstacles.push(format!("{interrupted} was interrupted in this data directory"));
             return Ok(survey);
         }
         Discovery::Foreign { found, wanted } => {
-            survey.obstacles.push(format!("it is of cluster {found}, and not of {wanted}"));
+            survey.obstacles.push(format!(
+                "the data directory belongs to cluster {found}, but cluster {wanted} is expected"
+            ));
             return Ok(survey);
         }
     };
     survey.system_identifier = cluster.system_identifier;
     if cluster.generation.is_some() {
-        survey.obstacles.push("it is Regent's already: start its agent".to_owned());
+        survey
+            .obstacles
+            .push("Regent already manages this data directory: start its agent".to_owned());
         return Ok(survey);
     }
     let fields = pg_control::fields(dir, programs).await?;
@@ -157,7 +161,7 @@ pub(crate) async fn survey(
             }
             Err(error) => {
                 let user = &ask.superuser;
-                let how = "name a superuser that can log in, or stop the server first";
+                let how = "specify a superuser that can log in, or stop the server first";
                 survey.obstacles.push(format!(
                     "{user} cannot log in at {}, port {}: {error}; {how}",
                     running.host, running.port
@@ -191,41 +195,46 @@ impl Survey {
     ) -> Result<(), DiskError> {
         let dir = &options.data_dir;
         if self.running.is_none() && !state.is_shut_down() {
-            let how = "start it and stop it once as before";
-            self.obstacles.push(format!("it was not stopped in order: {how}"));
+            let how = "start it the way you did before, then stop it cleanly";
+            self.obstacles.push(format!("PostgreSQL was not shut down cleanly: {how}"));
         }
         if self.running.is_none() && (state == ClusterState::ShutDownInRecovery) != self.is_standby
         {
-            let what = "what it was stopped as, and as what it would start, are not the same";
-            self.obstacles.push(format!("{what} (standby.signal)"));
+            let what =
+                "PostgreSQL was stopped as a primary but would start as a standby, or the reverse";
+            self.obstacles.push(format!("{what} (check standby.signal)"));
         }
         if dir.join("recovery.signal").exists() {
-            self.obstacles.push("a recovery was asked for and is not over".to_owned());
+            self.obstacles
+                .push("recovery.signal exists: a requested recovery has not finished".to_owned());
         }
         let spaces = durable::names(&dir.join("pg_tblspc"))?;
         if !spaces.is_empty() {
             self.notes.push(format!(
-                "{} tablespaces lie outside of it: each host needs their directories, or others that \
-                 postgres.tablespaces names",
+                "{} tablespaces are outside the data directory: every host needs the same \
+                 directories, or others set in postgres.tablespaces",
                 spaces.len()
             ));
         }
         if fields.get("wal_level setting").is_some_and(|level| level == "logical")
             && !options.logical_wal
         {
-            let how = "say wal_level = \"logical\" in the agent's file, or set it to replica";
-            self.obstacles.push(format!("its wal_level is logical: {how}"));
+            let how = "set wal_level = \"logical\" in the agent's config file, or change \
+                PostgreSQL's wal_level to replica";
+            self.obstacles
+                .push(format!("the server's wal_level is logical, but the agent's is not: {how}"));
         }
         self.senders(options, fields.get("max_wal_senders setting"), "max_wal_senders");
         if self.is_standby && durable::read(&options.passfile)?.is_none() {
             self.obstacles.push(format!(
-                "{} is missing: copy it from the primary's host, which is adopted first",
+                "{} is missing: adopt the primary first, then copy this file from its host",
                 options.passfile.display()
             ));
         }
         if durable::read(&self.files.config)?.is_none() {
             let path = self.files.config.display();
-            self.obstacles.push(format!("there is no {path}: say where it is (--config-file)"));
+            self.obstacles
+                .push(format!("{path} does not exist: specify its location with --config-file"));
         }
         Ok(())
     }
@@ -234,8 +243,8 @@ impl Survey {
     fn senders(&mut self, options: &Options, found: Option<&String>, key: &str) {
         let found = found.and_then(|number| number.parse::<u32>().ok()).unwrap_or(0);
         if found > options.max_senders {
-            let how = format!("say max_senders = {found} in the agent's file");
-            self.obstacles.push(format!("its {key} is {found}: {how}"));
+            let how = format!("set max_senders = {found} in the agent's config file");
+            self.obstacles.push(format!("the server's {key} is {found}: {how}"));
         }
     }
 
@@ -252,7 +261,7 @@ impl Survey {
             }
         }
         if fact("superuser") != "true" {
-            self.obstacles.push(format!("{} is no superuser", ask.superuser));
+            self.obstacles.push(format!("{} is not a superuser", ask.superuser));
         }
         self.is_standby = fact("recovery") == "true";
         self.senders(options, facts.get("max_replication_slots"), "max_replication_slots");
@@ -260,18 +269,21 @@ impl Survey {
         let scram_only = options.client_hba.iter().all(|line| !line.contains("md5"));
         if md5 != "0" && scram_only {
             self.notes.push(format!(
-                "{md5} roles have passwords in md5 form, and no rule of client_hba takes those: \
-                 set them again, or add a rule with md5"
+                "{md5} roles have md5 passwords, which no rule in client_hba accepts: set these \
+                 passwords again, or add a rule with the md5 method"
             ));
         }
         if !fact("slots").is_empty() {
             let slots = fact("slots");
-            self.notes.push(format!("slots that stay, and keep WAL until you drop them: {slots}"));
+            self.notes.push(format!(
+                "these replication slots remain, and retain WAL until you drop them: {slots}"
+            ));
         }
         if !fact("standbys").is_empty() {
             let standbys = fact("standbys");
             self.notes.push(format!(
-                "it streams to {standbys}: adopt these too, or give their agents empty directories"
+                "the server streams to the standbys {standbys}: adopt them too, or give their \
+                 agents empty data directories"
             ));
         }
     }
@@ -299,7 +311,8 @@ impl Survey {
         }
         if !self.files.config.starts_with(&options.data_dir) {
             let (from, dir) = (self.files.config.display(), options.data_dir.display());
-            self.replaced.push(format!("{from}: goes on in {dir}, the old one as {from}{ASIDE}"));
+            self.replaced
+                .push(format!("{from}: moves to {dir}; the original is kept as {from}{ASIDE}"));
         }
         Ok(())
     }
@@ -312,8 +325,8 @@ impl Survey {
         let gone: Vec<_> = old.iter().filter(|rule| !new.contains(rule)).collect();
         if !gone.is_empty() && !ask.replace_access {
             self.obstacles.push(format!(
-                "{} rules of {} are not in client_hba of the agent's file: add those that you \
-                 need, then say that the others may go (--replace-access)",
+                "{} rules of {} are not in client_hba in the agent's config file: add the rules \
+                 that you need, then use --replace-access to drop the rest",
                 gone.len(),
                 self.files.hba.display()
             ));
@@ -321,8 +334,8 @@ impl Survey {
         let overtaken = rule_files::overtaken(&old, &new);
         if !overtaken.is_empty() && !ask.replace_access {
             self.obstacles.push(format!(
-                "client_hba puts other rules before {} rules of {}, and the first match decides: \
-                 keep the order, or say that it may change (--replace-access)",
+                "client_hba puts other rules before {} rules of {}, and the first matching rule \
+                 wins: keep the original order, or accept the new one with --replace-access",
                 overtaken.len(),
                 self.files.hba.display()
             ));
@@ -437,7 +450,7 @@ pub(crate) async fn adopt(
             aside.push("~");
         }
         std::fs::rename(config, &aside).map_err(|source| DiskError::Io {
-            what: "put aside",
+            what: "move aside",
             path: config.clone(),
             source,
         })?;

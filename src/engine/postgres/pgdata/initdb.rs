@@ -186,7 +186,10 @@ impl Options {
             return Err(RebuildError::InUse { path: dir.clone(), pid: running.pid });
         }
         if marker::interrupted(self)?.is_some() {
-            tracing::warn!(dir = %dir.display(), "an init was interrupted; removing its files");
+            tracing::warn!(
+                dir = %dir.display(),
+                "an earlier initialization was interrupted; removing its files"
+            );
             durable::names(dir)?
                 .iter()
                 .try_for_each(|name| owned::remove_entry(&dir.join(name)))?;

@@ -33,7 +33,11 @@ fn clear(file: &Path, data_dir: &Path) -> Result<(), DiskError> {
     // A server in single-user mode writes its pid as a negative number.
     match pid.map(i32::saturating_abs).filter(|pid| !pg_control::works_anywhere(*pid, data_dir)) {
         Some(pid) => {
-            tracing::info!(pid, file = %file.display(), "a dead server left a lock file; removing it");
+            tracing::info!(
+                pid,
+                file = %file.display(),
+                "a PostgreSQL server that is no longer running left a lock file; removing it"
+            );
             durable::remove(file)
         }
         None => Ok(()),

@@ -52,6 +52,9 @@ pub(crate) fn generation(data_dir: &std::path::Path) -> Result<Option<Generation
     let Some(text) = durable::read(&path)? else { return Ok(None) };
     match u64::from_str_radix(text.trim(), 16) {
         Ok(id) => Ok(Some(GenerationId(id))),
-        Err(_) => Err(DiskError::Unreadable { what: "the generation".to_owned(), path }),
+        Err(_) => Err(DiskError::Unreadable {
+            what: "the data directory's generation ID".to_owned(),
+            path,
+        }),
     }
 }

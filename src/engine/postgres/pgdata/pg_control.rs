@@ -23,7 +23,9 @@ pub(crate) fn data_version(data_dir: &Path) -> Result<Option<u32>, DiskError> {
     let path = data_dir.join("PG_VERSION");
     let Some(text) = durable::read(&path)? else { return Ok(None) };
     let version = text.trim().parse();
-    version.map(Some).map_err(|_| DiskError::Unreadable { what: "the version".to_owned(), path })
+    version
+        .map(Some)
+        .map_err(|_| DiskError::Unreadable { what: "the PostgreSQL version".to_owned(), path })
 }
 
 /// What lies in the directory.
@@ -42,7 +44,8 @@ pub(crate) async fn discover(
         return Ok(Discovery::Unsafe { why: format!("{} {wrong}", dir.display()) });
     }
     if data_version(dir)?.is_none() {
-        let why = format!("{} holds files, but no cluster", dir.display());
+        let why =
+            format!("{} is not empty, but does not contain a PostgreSQL cluster", dir.display());
         return Ok(Discovery::Unsafe { why });
     }
     let cluster = read(dir, programs).await?;
@@ -56,7 +59,7 @@ pub(crate) async fn discover(
 
 /// Why the server would refuse the owner or the mode of a directory. The text follows the directory's name.
 pub(crate) fn wrong_rights(dir: &Path, owner: durable::Owner) -> Result<Option<String>, DiskError> {
-    let failed = |source| DiskError::Io { what: "look at", path: dir.to_owned(), source };
+    let failed = |source| DiskError::Io { what: "inspect", path: dir.to_owned(), source };
     let meta = std::fs::metadata(dir).map_err(failed)?;
     let uid = owner.map_or_else(|| rustix::process::geteuid().as_raw(), |(uid, _)| uid);
     let mode = meta.mode() & 0o777;

@@ -125,7 +125,10 @@ pub(crate) fn keep(
         }
         // A standby recycles the segments before its last restartpoint.
         if !wal_dir.join(&name).exists() {
-            tracing::warn!(segment = name, "diverged WAL is already recycled; keeping the rest");
+            tracing::warn!(
+                segment = name,
+                "a segment of the diverged WAL was already recycled; saving the remaining segments"
+            );
             continue;
         }
         left -= durable::copy(&wal_dir.join(&name), &into.join(&name), programs.owner)?;
@@ -144,7 +147,10 @@ async fn refuse_new_tablespaces(
     let here = durable::names(&options.data_dir.join("pg_tblspc"))?;
     match origin::spaces(link, by).await?.into_iter().find(|space| !here.contains(&space.id)) {
         Some(space) => {
-            let why = format!("the tablespace {} was made since", space.name);
+            let why = format!(
+                "tablespace {} was created on the source and does not exist here",
+                space.name
+            );
             Err(RebuildError::CannotRewind(why))
         }
         None => Ok(()),
@@ -164,7 +170,7 @@ async fn checkpoint_source(
     refuse_new_tablespaces(options, &link, by).await?;
     tokio::time::timeout_at(by, checkpoint::write(&link, programs.version))
         .await
-        .map_err(|_| SqlError::TimedOut("a checkpoint at the source"))??;
+        .map_err(|_| SqlError::TimedOut("run a checkpoint on the source server"))??;
     let sql = "SELECT timeline_id FROM pg_control_checkpoint()";
     loop {
         let row = link.row("read the source's timeline", sql, by).await?;
@@ -183,7 +189,7 @@ async fn canary_file(source: Link) -> Option<String> {
                WHERE n.nspname = 'regent' AND c.relname = 'canary' AND c.relfilenode = c.oid \
                AND d.datname = current_database()";
     let by = Instant::now() + Duration::from_secs(5);
-    get(&source.row("find the canary's file", sql, by).await.ok()?, "file").ok()
+    get(&source.row("find the file of the table regent.canary", sql, by).await.ok()?, "file").ok()
 }
 
 /// `pg_rewind` removes what its source lacks. Beside kept data, it gets a directory of its own.
@@ -233,7 +239,8 @@ fn announce(pg: &Postgres, lost: &LostTransactions, source: &Line) {
     if lost.count > 0 {
         tracing::warn!(
             transactions = lost.count, %kept_in,
-            "this instance has transactions that the primary lacks; keeping their WAL and rewinding"
+            "this instance has transactions that the primary does not have; saving their WAL, \
+             then running pg_rewind"
         );
     }
     let discarded = Discarded {
@@ -259,15 +266,18 @@ pub(crate) async fn rewind(
     }
     let parting = parting(options, programs, timeline, history).await?;
     let Some(from) = parting.from else {
-        return Err(RebuildError::CannotRewind("the histories share no timeline".to_owned()));
+        return Err(RebuildError::CannotRewind(
+            "this instance and the source have no timeline in common".to_owned(),
+        ));
     };
     if from < parting.end && parting.line.timeline == timeline {
         // It would compare the numbers, find nothing to do, and leave files of two instances.
-        let why = format!("timeline {timeline} was begun twice, there and here");
+        let why =
+            format!("this instance and the source each created their own timeline {timeline}");
         return Err(RebuildError::CannotRewind(why));
     }
     if !parting.cluster.can_rewind {
-        let why = "neither hint bits are logged nor do pages have checksums";
+        let why = "wal_log_hints and data checksums are both off";
         return Err(RebuildError::CannotRewind(why.to_owned()));
     }
     switch_wal::leave(options, source, Some(parting.end)).await?;
@@ -307,7 +317,7 @@ pub(crate) async fn rewind(
     // checkpoint there. If the WAL had left that timeline before the source did, the program finds nothing to
     // do. The checkpoint is then in no history, and the server could never start.
     if must_change && !options.data_dir.join("backup_label").exists() {
-        let why = "its WAL is on a timeline that its control file does not name";
+        let why = "this instance's WAL is on a different timeline than pg_control records";
         return Err(RebuildError::CannotRewind(why.to_owned()));
     }
     pg.change(move |o, _| aside.iter().try_for_each(|dir| owned::take_back(o, dir))).await?;

@@ -112,7 +112,7 @@ impl Inside {
                 self.link = link;
                 Some(result)
             }
-            Err(_) => Some(Err(SqlError::TimedOut("the session was ended").into())),
+            Err(_) => Some(Err(SqlError::TimedOut("commit (the session was terminated)").into())),
         }
     }
 }

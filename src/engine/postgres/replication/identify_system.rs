@@ -25,9 +25,13 @@ pub(crate) async fn line(
     let link = match Link::reach(options, source, within, by).await {
         Err(SqlError::Connect(error)) if error.code() == Some(&SqlState::TOO_MANY_CONNECTIONS) => {
             let line = timeout_at(by, line_by_stream(options, source)).await;
-            let line = line.map_err(|_| SqlError::TimedOut("the source's timeline"))?;
+            let line = line.map_err(|_| SqlError::TimedOut("read the source's timeline"))?;
             return line.map_err(|error| {
-                tracing::debug!(%error, "a source without a free connection cannot be asked");
+                tracing::debug!(
+                    %error,
+                    "the source has no free connection, and reading its timeline over a \
+                     replication connection failed"
+                );
                 SqlError::Hidden("the source's timeline")
             });
         }
@@ -69,7 +73,7 @@ pub(crate) async fn line(
 async fn line_by_stream(options: &Options, source: &Source) -> io::Result<SourceLine> {
     let mut stream = Stream::open(options, source).await?;
     if !is_primary(&mut stream).await? {
-        return Err(io::Error::other("it is no primary yet"));
+        return Err(io::Error::other("the server is not a primary yet"));
     }
     let Identity { system_identifier, timeline, .. } = identify(&mut stream).await?;
     let history = HistoryFile { timeline, text: history(&mut stream, timeline).await? };
@@ -85,7 +89,7 @@ pub(crate) struct Identity {
 }
 
 fn unreadable() -> io::Error {
-    io::Error::other("an answer that cannot be read")
+    io::Error::other("the server sent a response that cannot be parsed")
 }
 
 pub(crate) async fn is_primary(stream: &mut Stream) -> io::Result<bool> {

@@ -90,7 +90,7 @@ async fn here(link: &Link, by: Instant) -> Result<BTreeMap<String, Here>, SqlErr
     let sql = "SELECT slot_name::text, coalesce(confirmed_flush_lsn, '0/0') AS confirmed, active,
         coalesce(wal_status = 'lost', false) OR coalesce(conflicting, false) AS is_lost
       FROM pg_replication_slots WHERE slot_type = 'logical' AND NOT temporary";
-    let rows = link.rows("read the copies of logical slots", sql, by).await?;
+    let rows = link.rows("read the synchronized logical slots", sql, by).await?;
     let read = |row| {
         let confirmed = lsn(get::<PgLsn>(row, "confirmed")?);
         let (is_active, is_lost) = (get(row, "active")?, get(row, "is_lost")?);
@@ -110,7 +110,7 @@ async fn session(
     let link = Link::connect(config.dbname(database), by).await?;
     // A server that still looks for a beginning does not notice that its client has gone.
     let sql = format!("SET statement_timeout = {}", within.as_millis());
-    link.execute("bound a session", &sql).await?;
+    link.execute("set a session timeout", &sql).await?;
     Ok(link)
 }
 
@@ -143,7 +143,7 @@ pub(crate) async fn copy(
                  copy"
             );
             let sql = format!("SELECT pg_drop_replication_slot({})::text", escape_literal(name));
-            link.rows("drop the copy of a slot", &sql, by).await?;
+            link.rows("drop a synchronized slot", &sql, by).await?;
             gone.insert(name.clone());
         }
     }
@@ -161,7 +161,7 @@ pub(crate) async fn copy(
                     escape_literal(&slot.name),
                     slot.confirmed
                 );
-                link.rows("advance the copy of a slot", &sql, by).await?;
+                link.rows("advance a synchronized slot", &sql, by).await?;
             }
             None => {
                 if !drafts.contains_key(&slot.name) {
@@ -200,7 +200,7 @@ async fn begin(
         escape_literal(&slot.plugin)
     );
     let from = {
-        let made = link.row("create the copy of a slot", &sql, by);
+        let made = link.row("create a synchronized slot", &sql, by);
         tokio::pin!(made);
         loop {
             tokio::select! {
@@ -223,7 +223,7 @@ async fn finish(draft: &Draft, slot: &Wanted, by: Instant) -> Result<(), SqlErro
         draft.name,
         escape_literal(&slot.name)
     );
-    draft.link.rows("keep the copy of a slot", &sql, by).await?;
+    draft.link.rows("make a synchronized slot permanent", &sql, by).await?;
     tracing::info!(slot = slot.name, "synchronized a logical slot to this standby");
     Ok(())
 }

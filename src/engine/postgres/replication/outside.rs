@@ -31,7 +31,10 @@ async fn hold_slot(stream: &mut Stream, outside: &OutsideSource) -> io::Result<(
     let Some(slot) = &outside.slot else { return Ok(()) };
     match stream.command(&format!("CREATE_REPLICATION_SLOT \"{slot}\" PHYSICAL RESERVE_WAL")).await
     {
-        Ok(()) => tracing::info!(slot, "the source lacked this instance's slot; created the slot"),
+        Ok(()) => tracing::info!(
+            slot,
+            "the source server had no replication slot for this instance; created the slot"
+        ),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
         Err(error) => return Err(error),
     }
@@ -47,7 +50,7 @@ pub(crate) async fn line(
     let ask = async {
         let mut stream = Stream::open(options, host).await?;
         if !is_primary(&mut stream).await? {
-            return Err(io::Error::other("it is no primary"));
+            return Err(io::Error::other("the server is not a primary"));
         }
         let it = identify(&mut stream).await?;
         let history =
@@ -63,7 +66,7 @@ pub(crate) async fn line(
         Ok((line, version.map(|it| it / 10_000)))
     };
     let answer =
-        timeout(within, ask).await.map_err(|_| SqlError::TimedOut("the source's timeline"))?;
+        timeout(within, ask).await.map_err(|_| SqlError::TimedOut("read the source's timeline"))?;
     answer.map_err(SqlError::Source)
 }
 
@@ -106,7 +109,7 @@ impl Postgres {
                 sync_names,
             })
         };
-        let late = |_| Err(io::Error::other("it accepts a connection, and does not answer"));
+        let late = |_| Err(io::Error::other("the server accepts connections but does not respond"));
         let answer = timeout_at(by, ask).await.unwrap_or_else(late);
         match answer {
             Ok(host) => host,

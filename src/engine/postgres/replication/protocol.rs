@@ -128,7 +128,7 @@ impl Stream {
                 Box::new(unchecked()?.connect(tcp.peer_addr()?.ip().into(), tcp).await?)
             }
             (b'N', None) => return Ok((Self(Box::new(tcp)), false)),
-            _ => return Err(refused("the server does not speak TLS")),
+            _ => return Err(refused("the server does not support TLS")),
         };
         Ok((Self(wire), true))
     }
@@ -168,7 +168,7 @@ impl Stream {
         let tag = self.0.read_u8().await?;
         let length = usize::try_from(self.0.read_i32().await?).unwrap_or(0);
         if !(4..=LONGEST).contains(&length) {
-            return Err(refused("an answer that is no PostgreSQL's"));
+            return Err(refused("the response is not in PostgreSQL's protocol"));
         }
         let mut body = vec![0; length - 4];
         self.0.read_exact(&mut body).await?;
@@ -210,7 +210,11 @@ impl Stream {
                 (b'R', [0, 0, 0, 3]) if is_outside && has_tls => {
                     self.send(b'p', &[password.as_bytes(), &[0]].concat()).await?;
                 }
-                (b'R', _) => return Err(refused("it asks for another proof than SCRAM")),
+                (b'R', _) => {
+                    return Err(refused(
+                        "the server requires an authentication method other than SCRAM",
+                    ));
+                }
                 _ => {}
             }
         }
@@ -266,7 +270,7 @@ impl Stream {
             match self.next().await?.0 {
                 b'W' => break,
                 // That timeline ends there: nothing is streamed, and nothing confirmed.
-                b'Z' => return Err(refused("there is nothing to stream from there")),
+                b'Z' => return Err(refused("the server has no WAL to stream from that LSN")),
                 _ => {}
             }
         }

@@ -22,7 +22,7 @@ impl Postgres {
         let by = Instant::now() + WITHIN;
         let there = Link::reach(&self.options, standby, WITHIN, by).await?;
         let sql = "SELECT pg_last_wal_receive_lsn() AS at";
-        let row = there.row("read the position of a standby", sql, by).await?;
+        let row = there.row("read a standby's LSN", sql, by).await?;
         let Some(at) = get::<Option<PgLsn>>(&row, "at")? else { return Ok(()) };
         let unused = format!(
             "FROM pg_replication_slots WHERE slot_name = '{}' AND slot_type = 'physical' AND NOT active

@@ -45,11 +45,13 @@ pub(crate) async fn take(
         sleep(AGAIN).await;
     }
     loop {
-        let row = link.row("ask for the turn to restart", SQL, by).await?;
+        let row = link.row("wait for this standby's turn to restart", SQL, by).await?;
         if get::<bool>(&row, "mine")? {
             return Ok(Turn { _session: link });
         }
         let waited = timeout_at(by, sleep(AGAIN)).await;
-        waited.map_err(|_| SqlError::TimedOut("another standby restarts first"))?;
+        waited.map_err(|_| {
+            SqlError::TimedOut("get this standby's turn to restart (another standby is restarting)")
+        })?;
     }
 }

@@ -23,7 +23,7 @@ const KEEPERS: &str = "SELECT r.*, slot_name::text AS name, slot_type = 'physica
 
 fn space_of(path: &Path) -> Result<Space, DiskError> {
     let failed = |errno: rustix::io::Errno| DiskError::Io {
-        what: "measure the disk of",
+        what: "measure the disk space of",
         path: path.to_owned(),
         source: errno.into(),
     };
@@ -42,7 +42,7 @@ pub(crate) async fn spaces(pg: &Postgres) -> Result<(Space, Space), DiskError> {
 
 pub(crate) async fn look(pg: &Postgres, by: Instant) -> Result<Retention, ChangeError> {
     let link = pg.slots.link(&pg.options, by).await?;
-    let rows = link.rows("read the WAL that slots keep", KEEPERS, by).await?;
+    let rows = link.rows("read how much WAL the slots retain", KEEPERS, by).await?;
     let (made, statuses) = pg
         .disk(|options, _| {
             let statuses = durable::names(&options.data_dir.join("pg_wal/archive_status"))?;

@@ -144,8 +144,10 @@ pub(crate) async fn ensure(
     match changes.taken.first() {
         None => Ok(()),
         Some(name) => {
-            let why =
-                format!("the slot {name} is a logical one: a standby needs that name; drop it");
+            let why = format!(
+                "a standby needs the slot name {name}, but a logical slot is using it; drop that \
+                 slot"
+            );
             Err(DiskError::Setting(why).into())
         }
     }
@@ -163,13 +165,13 @@ pub(crate) async fn defect(
     let link = Link::reach(&pg.options, source, patience, by).await?;
     let (_, slots) = look(&link, by).await?;
     Ok(match slots.iter().find(|seen| seen.slot.name == name) {
-        None => Some(format!("the upstream has no slot {name}")),
+        None => Some(format!("the upstream server has no replication slot {name}")),
         Some(seen) if seen.slot.is_lost => {
-            Some(format!("the upstream's slot {name} is invalidated"))
+            Some(format!("replication slot {name} on the upstream server is invalidated"))
         }
-        Some(seen) if !seen.slot.is_physical => {
-            Some(format!("the upstream's slot {name} is a logical one: drop it"))
-        }
+        Some(seen) if !seen.slot.is_physical => Some(format!(
+            "slot {name} on the upstream server is logical, but must be physical: drop it"
+        )),
         Some(_) => None,
     })
 }
@@ -257,8 +259,9 @@ async fn is_held(
         stream.command(&format!("CREATE_REPLICATION_SLOT \"{name}\" PHYSICAL")).await?;
         stream.hold(name, from, timeline).await
     };
-    let made =
-        timeout_at(by, make).await.map_err(|_| ChangeError::TimedOut("a slot is handed over"))?;
+    let made = timeout_at(by, make)
+        .await
+        .map_err(|_| ChangeError::TimedOut("a replication slot to be moved to the primary"))?;
     let is_held = made.is_ok() && find().await?.is_some_and(|it| keeps(&it));
     if !is_held {
         let why = made.err().map(|error| error.to_string());

@@ -65,7 +65,7 @@ struct Look {
 }
 
 async fn look(link: &Link, by: Instant) -> Result<Look, ChangeError> {
-    let row = link.row_again("look at the standby", LOOK_SQL, by).await?;
+    let row = link.row_again("read the standby's state", LOOK_SQL, by).await?;
     if !get::<bool>(&row, "in_recovery")? {
         return Err(ChangeError::NotInRecovery);
     }
@@ -142,7 +142,8 @@ pub(crate) async fn end_of_stream(
 ) -> Result<Option<Lsn>, ChangeError> {
     let link = pg.monitor(by).await?;
     let sql = "SELECT current_setting('primary_conninfo') <> '' AS is_set";
-    let is_set: bool = get(&link.row_again("read the upstream", sql, by).await?, "is_set")?;
+    let is_set: bool =
+        get(&link.row_again("read the standby's upstream setting", sql, by).await?, "is_set")?;
     let mut now = look(&link, by).await?;
     if has_upstream || is_set || now.receiver.is_some() {
         pg.change(|options, programs| {
@@ -191,7 +192,7 @@ async fn end_receiver(
         if quiet == 2 {
             return Ok(());
         }
-        pause(by, "the receiver ends").await?;
+        pause(by, "the WAL receiver to stop").await?;
     }
 }
 
@@ -242,7 +243,7 @@ async fn replay_all(
             }
             _ => {}
         }
-        pause(by, "replay reaches the end").await?;
+        pause(by, "replay to reach the end of the WAL").await?;
     };
     tracing::debug!(took = ?begun.elapsed(), "replayed to the end of the WAL");
     unreplayed::check(pg, last.replayed, last.received).await?;
@@ -323,11 +324,11 @@ pub(crate) async fn promote(
         link.row("promote", "SELECT pg_promote(false)", by).await?;
         loop {
             // The name of a WAL file cannot be asked for before recovery has ended.
-            let row = link.row_again("read the state", in_recovery, by).await?;
+            let row = link.row_again("read PostgreSQL's state", in_recovery, by).await?;
             if !get::<bool>(&row, "in_recovery")? {
                 return Ok::<(), ChangeError>(());
             }
-            pause(by, "recovery ends").await?;
+            pause(by, "recovery to end").await?;
         }
     };
     // The session of the epoch sees the names meanwhile. If it cannot, writing the epoch says why.
@@ -347,7 +348,11 @@ pub(crate) async fn promote(
     let at = line.ancestors.last().map_or(Lsn(0), |a| a.end);
     let kept = pg.disk(move |o, p| pg_wal::keep_short_timeline(&o.data_dir, &line, p.owner)).await;
     if let Err(error) = kept {
-        tracing::warn!(%error, "cannot keep a segment of the former timeline; a standby may need a reinit");
+        tracing::warn!(
+            %error,
+            "cannot retain a WAL segment of the previous timeline; a standby may need `regent \
+             reinit`"
+        );
     }
     Ok(Switch { timeline, at })
 }

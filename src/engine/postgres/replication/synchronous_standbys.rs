@@ -102,7 +102,7 @@ async fn probe_waits(link: &Link, by: Instant) -> Result<bool, ChangeError> {
         "SELECT count(*) AS waiting FROM pg_stat_activity WHERE wait_event = 'SyncRep'
          AND usename = 'regent_agent' AND application_name = '{PROBE_NAME}'"
     );
-    Ok(get::<i64>(&link.row("look at the probe", &sql, by).await?, "waiting")? > 0)
+    Ok(get::<i64>(&link.row("check the agent's test commit", &sql, by).await?, "waiting")? > 0)
 }
 
 /// Returns when no walsender holds the old names and a commit is seen waiting.
@@ -123,7 +123,7 @@ async fn block(
         if !pg.probe.is_running().await {
             pg.probe.begin(&pg.options, PROBE, by).await?;
         }
-        let old = link.rows("look at the senders", &unsettled, by).await?;
+        let old = link.rows("check the WAL senders", &unsettled, by).await?;
         if old.is_empty() && probe_waits(link, by).await? {
             return Ok(());
         }
@@ -135,14 +135,14 @@ async fn block(
             }
             ended = true;
         }
-        pause(by, "no commit is released under the old names").await?;
+        pause(by, "all WAL senders to apply the new synchronous_standby_names").await?;
     }
 }
 
 /// Writes some WAL, which makes each standby answer.
 pub(crate) async fn nudge(link: &Link, by: Instant) -> Result<(), ChangeError> {
-    let done = timeout_at(by, link.execute("ask for an answer", NUDGE)).await;
-    Ok(done.map_err(|_| ChangeError::TimedOut("a local commit returns"))??)
+    let done = timeout_at(by, link.execute("write WAL to make the standbys reply", NUDGE)).await;
+    Ok(done.map_err(|_| ChangeError::TimedOut("a local commit to complete"))??)
 }
 
 /// Waits until the probe has returned. A walsender that has read new names releases no commit
@@ -151,7 +151,7 @@ pub(crate) async fn nudge(link: &Link, by: Instant) -> Result<(), ChangeError> {
 async fn released(pg: &Postgres, link: &Link, by: Instant) -> Result<(), ChangeError> {
     while pg.probe.is_running().await {
         nudge(link, by).await?;
-        pause(by, "a commit returns under the new names").await?;
+        pause(by, "a test commit to complete with the new synchronous_standby_names").await?;
     }
     match pg.probe.wait(by).await {
         // The probe's session was ended from outside. The canary is the proof anyway.
@@ -170,11 +170,13 @@ pub(crate) async fn set(
     if let SyncNames::Any { k, members } = names
         && (*k == 0 || members.len() < *k as usize)
     {
-        let why = format!("{k} of {} members can never be", members.len());
+        let why = format!("invalid number of synchronous standbys: {k} of {}", members.len());
         return Err(DiskError::Setting(why).into());
     }
     let link = pg.monitor(by).await?;
-    let state = link.row("read the state", "SELECT pg_is_in_recovery() AS in_recovery", by).await?;
+    let state = link
+        .row("read PostgreSQL's state", "SELECT pg_is_in_recovery() AS in_recovery", by)
+        .await?;
     if get::<bool>(&state, "in_recovery")? {
         // Nothing commits on a standby. The session of the first commit after a promotion sees
         // whether the server has read the names (`Lane::run_under`). A walsender that has not read
@@ -199,8 +201,9 @@ pub(crate) async fn set(
     // Without the probe the change cannot finish, and all commits would wait for as long as the lock is held.
     // A block must not wait for anything (H7).
     if matches!(names, SyncNames::Any { .. }) {
-        let checked = timeout_at(by, link.execute("lock the probe's table", PROBE_CAN_RUN)).await;
-        checked.map_err(|_| ChangeError::TimedOut("the probe's table is free"))??;
+        let checked =
+            timeout_at(by, link.execute("lock the table for test commits", PROBE_CAN_RUN)).await;
+        checked.map_err(|_| ChangeError::TimedOut("a lock on the table for test commits"))??;
     }
     let passes = leaves_out(Mutant::NamesThroughNobody) && *names != SyncNames::Blocked;
     if *names != SyncNames::Unprotected && !passes {

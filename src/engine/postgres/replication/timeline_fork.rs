@@ -45,7 +45,8 @@ pub(crate) async fn may_follow(
     let (stream, received) = tokio::join!(open, ended);
     let (received, stream) = (received?, stream.map_err(ChangeError::Upstream)?);
     let compared = timeout_at(by, compare(pg, stream, received)).await;
-    compared.map_err(|_| ChangeError::TimedOut("the upstream names its history"))?
+    compared
+        .map_err(|_| ChangeError::TimedOut("the upstream server to send its timeline history"))?
 }
 
 async fn compare(

@@ -27,7 +27,7 @@ const OF_WAL: [&str; 2] = ["WALWrite", "ControlFile"];
 
 /// Asks once; `None`: no such session waits.
 pub(crate) async fn ask(link: &Link, by: Instant) -> Result<Option<Cause>, SqlError> {
-    let rows = link.rows_again("look at the canary", WAITS, by).await?;
+    let rows = link.rows_again("check the agent's test commit", WAITS, by).await?;
     let Some(row) = rows.first() else { return Ok(None) };
     let holder: Option<String> = get(row, "holder")?;
     Ok(Some(cause(&get::<String>(row, "kind")?, &get::<String>(row, "event")?, holder)))
@@ -41,10 +41,10 @@ fn cause(kind: &str, event: &str, holder: Option<String>) -> Cause {
         }
         "Lock" => {
             let holder = holder.filter(|holder| !holder.is_empty());
-            Cause::Lock(holder.unwrap_or_else(|| "a process that is gone".to_owned()))
+            Cause::Lock(holder.unwrap_or_else(|| "a process that has exited".to_owned()))
         }
         _ if event == "SyncRep" => Cause::Standbys,
-        "" => Cause::Other("nothing: it runs".to_owned()),
+        "" => Cause::Other("nothing (it is running)".to_owned()),
         kind => Cause::Other(format!("{kind}: {event}")),
     }
 }
@@ -66,7 +66,7 @@ mod tests {
             ("IPC", "SyncRep", Cause::Standbys),
             ("Lock", "tuple", Cause::Lock("process 7".to_owned())),
             ("Timeout", "PgSleep", other("Timeout: PgSleep")),
-            ("", "", other("nothing: it runs")),
+            ("", "", other("nothing (it is running)")),
         ] {
             assert_eq!(cause(kind, event, Some("process 7".to_owned())), want, "{kind} {event}");
         }

@@ -163,8 +163,9 @@ impl Session {
             (BufWriter::new(file.map_err(disk)?), Decoder { after, ..Decoder::default() });
         while let Some(row) = next {
             let line = decoder.read(row.try_get(0).map_err(sql)?);
-            let line = line
-                .ok_or_else(|| SiteError::Unfit("the slot has a malformed message".to_owned()))?;
+            let line = line.ok_or_else(|| {
+                SiteError::Unfit("the replication slot returned a malformed message".to_owned())
+            })?;
             if let Some(line) = line {
                 file.write_all(format!("{line}\n").as_bytes()).await.map_err(disk)?;
             }

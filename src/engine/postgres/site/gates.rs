@@ -59,10 +59,10 @@ impl Session {
             "SELECT regent.obey({me}, {incarnation}, {revision}, {}, ARRAY[{gates}]::regent.gate[]) AS gates",
             order.is_closed
         );
-        let rows = self.acknowledged("set the gates", &sql).await?;
+        let rows = self.acknowledged("set which partitions accept writes", &sql).await?;
         if order.gates.iter().any(|gate| gate.is_open) {
             let sql = format!("SELECT regent.open_gates({incarnation}, {revision})::text");
-            self.rows("open the gates", &sql).await?;
+            self.rows("allow writes to this site's partitions", &sql).await?;
         }
         Ok(match rows.first().map(|row| get(row, "gates")).transpose()? {
             Some("set") => Gates::Set,
@@ -75,21 +75,21 @@ impl Session {
     pub(super) async fn partitions(&self, flag: &str) -> Result<Vec<u32>, SiteError> {
         let sql =
             format!("SELECT ARRAY(SELECT value FROM regent.partition WHERE {flag}) AS values");
-        let values: Vec<i32> = get(&self.row("read the owners", &sql).await?, "values")?;
+        let values: Vec<i32> = get(&self.row("read the partition owners", &sql).await?, "values")?;
         Ok(values.into_iter().map(i32::cast_unsigned).collect())
     }
 
     /// Refuses a database that was installed as another site, or that knows partitions which the order lacks.
     pub async fn belongs_to(&self, me: &ServiceName, order: &SiteOrder) -> Result<(), SiteError> {
         let sql = "SELECT pair, name, ARRAY(SELECT value FROM regent.partition) AS values FROM regent.site";
-        let row = self.row("read the site", sql).await?;
+        let row = self.row("read the site's state", sql).await?;
         let (pair, name): (String, String) = (get(&row, "pair")?, get(&row, "name")?);
         let is_declared =
             |value: &i32| order.gates.iter().any(|it| it.value == value.cast_unsigned());
         let why =
             match get::<Vec<i32>>(&row, "values")?.into_iter().find(|value| !is_declared(value)) {
                 _ if (pair.as_str(), name.as_str()) != (order.pair.as_str(), me.as_str()) => {
-                    format!("the database was installed as site {name} of {pair}")
+                    format!("the database was set up as site {name} of pair {pair}")
                 }
                 Some(value) => {
                     format!("partition value {value} is not declared: apply the newest declaration")
@@ -102,11 +102,12 @@ impl Session {
     /// What is wrong with the tables; empty: nothing.
     pub async fn unguarded(&self) -> Result<String, SiteError> {
         let sql = "SELECT to_regclass('regent.outdated') IS NOT NULL AS is_there";
-        let views = match get(&self.row("look at the guards", sql).await?, "is_there")? {
+        let views = match get(&self.row("check the tables' write guards", sql).await?, "is_there")?
+        {
             true => "(TABLE regent.unguarded UNION TABLE regent.outdated) both_views",
             false => "regent.unguarded",
         };
-        Ok(get(&self.row("look at the guards", &problems(views)).await?, "problems")?)
+        Ok(get(&self.row("check the tables' write guards", &problems(views)).await?, "problems")?)
     }
 
     /// What the database has recorded.
@@ -114,7 +115,7 @@ impl Session {
         let sql = "SELECT value, p.incarnation, p.revision, owner = s.name AS is_own
           FROM regent.partition p, regent.site s";
         let mut grants = Vec::new();
-        for row in self.rows("read the owners", sql).await? {
+        for row in self.rows("read the partition owners", sql).await? {
             let number = |column| get::<i64>(&row, column).map(i64::cast_unsigned);
             grants.push(Recorded {
                 value: get::<i32>(&row, "value")?.cast_unsigned(),
@@ -125,7 +126,9 @@ impl Session {
                 is_own: get(&row, "is_own")?,
             });
         }
-        let row = self.row("read the site", "SELECT is_whole, is_pledged FROM regent.site").await?;
+        let row = self
+            .row("read the site's state", "SELECT is_whole, is_pledged FROM regent.site")
+            .await?;
         let pledged = get::<bool>(&row, "is_pledged")?.then_some(self.heard().await?);
         self.commit().await?;
         Ok(Survey { grants, is_whole: get(&row, "is_whole")?, pledged })
@@ -139,7 +142,7 @@ impl Session {
              FROM regent.writers({value}) LEFT JOIN pg_stat_activity USING (pid)"
         );
         let problem = self.unguarded().await?;
-        let row = self.row("look at the writers", &sql).await?;
+        let row = self.row("check which sessions write the partition", &sql).await?;
         let oldest_writer_ms = u64::try_from(get::<i64>(&row, "ms")?).unwrap_or(0);
         Ok(BeforeShut {
             oldest_writer_ms,
@@ -153,7 +156,7 @@ impl Session {
     /// returns their number.
     pub async fn drain(&self, value: u32, ms: u64) -> Result<i64, SiteError> {
         let sql = format!("SELECT regent.drain({value}, {ms}) AS ended");
-        Ok(get(&self.row("wait for the writers", &sql).await?, "ended")?)
+        Ok(get(&self.row("wait for the partition's writers to finish", &sql).await?, "ended")?)
     }
 
     /// Commits the barrier of a hand-over.
@@ -165,7 +168,7 @@ impl Session {
             "UPDATE regent.beat SET barrier_incarnation = {incarnation}, barrier_revision = {revision}
               WHERE {OWN}"
         );
-        self.acknowledged("commit the barrier", &sql).await.map(drop)
+        self.acknowledged("commit the marker that ends this site's writes", &sql).await.map(drop)
     }
 
     /// Whether this barrier of the other site has arrived, and with it all of that site's earlier commits.
@@ -174,7 +177,14 @@ impl Session {
             "SELECT coalesce(barrier_incarnation, 0) AS incarnation, coalesce(barrier_revision,
           0) AS revision
           FROM regent.beat WHERE number <> (SELECT number FROM regent.site)";
-        let row = self.link.row_again("look for the barrier", sql, Instant::now() + WITHIN).await?;
+        let row = self
+            .link
+            .row_again(
+                "look for the marker that ends the other site's writes",
+                sql,
+                Instant::now() + WITHIN,
+            )
+            .await?;
         let number = |column| get::<i64>(&row, column).map(i64::cast_unsigned);
         Ok((number("incarnation")?, number("revision")?) == (epoch.incarnation, epoch.revision.0))
     }
@@ -182,12 +192,15 @@ impl Session {
     /// A barrier says nothing of a table that the subscription does not have.
     pub async fn receives_all(&self) -> Result<(), SiteError> {
         let sql = "SELECT (SELECT array_to_string(lacks, ', ') FROM regent.subscription) AS lacks";
-        match get::<Option<String>>(&self.row("look at the subscription", sql).await?, "lacks")? {
+        match get::<Option<String>>(&self.row("check the subscription", sql).await?, "lacks")? {
             Some(lacks) if lacks.is_empty() => Ok(()),
-            Some(lacks) => {
-                Err(SiteError::Unfit(format!("the next owner does not receive {lacks}")))
-            }
-            None => Err(SiteError::Unfit("the next owner has no subscription".to_owned())),
+            Some(lacks) => Err(SiteError::Unfit(format!(
+                "the next owner of the partition does not receive {lacks}"
+            ))),
+            None => Err(SiteError::Unfit(
+                "the site that is to own the partition has no subscription to the other site"
+                    .to_owned(),
+            )),
         }
     }
 
@@ -200,7 +213,7 @@ impl Session {
             boot.0.cast_signed(),
             at.0.cast_signed()
         );
-        let Some(row) = self.acknowledged("commit a beat", &sql).await?.pop() else {
+        let Some(row) = self.acknowledged("commit a heartbeat", &sql).await?.pop() else {
             return Err(SiteError::Unfit("a row of regent.beat is missing".to_owned()));
         };
         Ok(Pulse {
@@ -213,17 +226,22 @@ impl Session {
     /// how far the stream had come.
     pub async fn pledge(&self) -> Result<(Heard, Option<Beat>), SiteError> {
         // An approved loss can undo the refill that the log knows of.
-        let row = self.row("read the site", "SELECT is_whole FROM regent.site").await?;
+        let row = self.row("read the site's state", "SELECT is_whole FROM regent.site").await?;
         if !get::<bool>(&row, "is_whole")? {
-            let why = "the database has no whole copy, so it takes nothing over";
+            let why = "this site does not have a complete copy of the data, so it cannot take over \
+                 partitions";
             return Err(SiteError::Unfit(why.to_owned()));
         }
         self.forget().await?;
         let sql = format!("SELECT regent.drop_slots({0}, {0}, true)::text", i64::MAX);
         self.rows("drop the slots for the lost site", &sql).await?;
-        self.acknowledged("record the pledge", "UPDATE regent.site SET is_pledged = true").await?;
+        self.acknowledged(
+            "record that this site applies no more changes from the other site",
+            "UPDATE regent.site SET is_pledged = true",
+        )
+        .await?;
         let sql = format!("SELECT boot, at FROM regent.beat WHERE {OTHER}");
-        let row = self.row("read the newest beat", &sql).await?;
+        let row = self.row("read the latest heartbeat", &sql).await?;
         Ok((self.heard().await?, beat_in(&row, "boot", "at")?))
     }
 }

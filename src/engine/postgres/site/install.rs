@@ -139,7 +139,7 @@ impl Found {
         let way = (login, address.to_owned());
         let mut found =
             Self { side, name, way, client, _connection, wanted, locals, installed: None };
-        found.run("set the session up", SETTINGS).await?;
+        found.run("set up the session", SETTINGS).await?;
         found.installed = found.installed(spec).await?;
         Ok(found)
     }
@@ -156,10 +156,15 @@ impl Found {
             get(&row, "has_schema")?,
             get(&row, "is_there")?,
         ) {
-            (false, ..) => return unfit(format!("the user is no superuser in {name}")),
-            (_, false, ..) => return unfit(format!("the server of {name} is not run by Regent")),
+            (false, ..) => return unfit(format!("the user is not a superuser in {name}")),
+            (_, false, ..) => {
+                return unfit(format!("the PostgreSQL server of {name} is not managed by Regent"));
+            }
             (.., true, false) => {
-                return unfit(format!("{name} has a schema regent of its own: rename it"));
+                return unfit(format!(
+                    "{name} already has a schema named regent that Regent did not create: rename \
+                     it"
+                ));
             }
             (.., false) => return Ok(None),
             _ => {}
@@ -177,7 +182,8 @@ impl Found {
         let (pair, site): (&str, &str) = (get(&row, "pair")?, get(&row, "name")?);
         if (pair, site, get(&row, "format")?) != (spec.name.as_str(), name.as_str(), FORMAT) {
             return unfit(format!(
-                "{name} was installed as site {site} of {pair}, or by a newer release"
+                "{name} was already set up as site {site} of pair {pair}, or by a newer Regent \
+                 release"
             ));
         }
         let set = |column| get::<Vec<String>>(&row, column).map(BTreeSet::from_iter);
@@ -203,7 +209,7 @@ impl Found {
         if installed.listens || !installed.is_ready {
             return Ok(installed.listens);
         }
-        say(format!("waiting for the stream into {}", self.name));
+        say(format!("waiting for replication to {}", self.name));
         let sql = "SELECT EXISTS (SELECT FROM regent.subscription WHERE is_enabled) AS listens";
         for _ in 0..STREAM_LOOKS {
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -218,7 +224,7 @@ impl Found {
         self.client
             .query_one(sql, &[])
             .await
-            .map_err(|source| SqlError::Statement { what: "read the site", source })
+            .map_err(|source| SqlError::Statement { what: "read the site's state", source })
     }
 
     /// Runs statements as one transaction, and again if a lock was not free.
@@ -333,7 +339,7 @@ impl Found {
                 "SELECT regent.guard_table({}, {is_shared}, {is_new}, {home})",
                 literal(table)
             );
-            self.run("guard a table", &sql).await?;
+            self.run("add write guards to a table", &sql).await?;
         }
         Ok(())
     }
@@ -360,7 +366,8 @@ async fn compare(sites: &[Found]) -> Result<(), SiteError> {
         for (table, is_shared) in published {
             if one.wanted.get(table).is_none_or(|wanted| wanted != is_shared) {
                 return unfit(format!(
-                    "table {table} is replicated as another kind: keep it as it was declared"
+                    "table {table} is already replicated as a different kind (shared or \
+                     partitioned): keep its original declaration"
                 ));
             }
         }
@@ -402,7 +409,7 @@ pub async fn add(wish: Wish<'_>, say: &(dyn Fn(String) + Sync)) -> Result<Added,
         say(format!("adding {} empty tables", new.len()));
         add_empty(spec, &sites, &new).await?;
     } else if !new.is_empty() {
-        say(format!("guarding {} tables", new.len()));
+        say(format!("adding write guards to {} tables", new.len()));
         added.refills =
             Some(add_with_rows(spec, &sites, &new, (wish.sole_owner, wish.discard)).await?.other());
     } else if sites.iter().any(|site| site.installed.is_none()) {
@@ -468,8 +475,8 @@ async fn add_with_rows(
     let Some(source) = source else {
         let tables = new.iter().cloned().collect::<Vec<_>>().join(", ");
         return unfit(format!(
-            "one site must own all partitions, because {tables} cannot be added as empty \
-             tables to two running streams"
+            "{tables} cannot be added as empty tables while both sites replicate to each other: \
+             move all partitions to one site first"
         ));
     };
     let other = sites.iter().find(|site| site.side != source.side);
@@ -478,7 +485,8 @@ async fn add_with_rows(
     {
         let (name, source) = (&other.name, &source.name);
         return unfit(format!(
-            "table {table} has rows in {name}, which those of {source} would replace: allow it with --discard"
+            "table {table} has rows in {name}, which would be replaced by the rows from {source}: \
+             allow this with --discard"
         ));
     }
     let known = sites.iter().find_map(|site| site.installed.as_ref()).map(|it| it.password.clone());
@@ -497,7 +505,7 @@ async fn add_with_rows(
         &source.row("SELECT bool_and(is_open) AS owns_all FROM regent.partition").await?,
         "owns_all",
     )? {
-        return unfit(format!("{} does not write all partitions any more", source.name));
+        return unfit(format!("{} no longer accepts writes for all partitions", source.name));
     }
     source.guard(spec, new, false).await?;
     // An agent that finds no subscription asks for a refill.

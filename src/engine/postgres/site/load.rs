@@ -131,14 +131,14 @@ impl<'l> Loader<'l> {
     pub async fn new(reader: &'l Link, writer: &'l Link) -> Result<Self, SqlError> {
         let mut encodings = Vec::<String>::new();
         for link in [reader, writer] {
-            link.execute("set the refill up", SETTINGS).await?;
+            link.execute("set up the refill", SETTINGS).await?;
             let sql = "SELECT current_setting('server_encoding') AS encoding";
             encodings.push(get(&link.row("read the encoding", sql, soon()).await?, "encoding")?);
         }
-        writer.execute("set the refill up", PLANS).await?;
+        writer.execute("set up the refill", PLANS).await?;
         if encodings[1] == "SQL_ASCII" {
             // A violation quotes its row, and would otherwise arrive as an error of the encoding.
-            writer.execute("set the refill up", "SET LOCAL client_encoding = SQL_ASCII").await?;
+            writer.execute("set up the refill", "SET LOCAL client_encoding = SQL_ASCII").await?;
         }
         let encoding = literal(if encodings[0] == encodings[1] { &encodings[0] } else { "UTF8" });
         Ok(Self { reader, writer, encoding, has_lifted: false })
@@ -162,7 +162,7 @@ impl<'l> Loader<'l> {
             let error = match loaded {
                 Ok(row_count) => {
                     let end = "SET LOCAL search_path = pg_catalog; RELEASE load";
-                    self.writer.execute("finish a table", end).await?;
+                    self.writer.execute("finish loading a table", end).await?;
                     return Ok(row_count);
                 }
                 Err(error) => error,
@@ -172,7 +172,9 @@ impl<'l> Loader<'l> {
             else {
                 return Err(error.into());
             };
-            self.writer.execute("undo a table", "ROLLBACK TO load; RELEASE load").await?;
+            self.writer
+                .execute("roll back the load of a table", "ROLLBACK TO load; RELEASE load")
+                .await?;
             if can_merge && !merges {
                 merges = true;
             } else if !self.lift(violation).await? {
@@ -185,7 +187,7 @@ impl<'l> Loader<'l> {
     pub async fn finish(self) -> Result<(), SqlError> {
         match self.has_lifted {
             true => {
-                self.writer.execute("put the constraints back", "SELECT regent.put_back()").await
+                self.writer.execute("restore the constraints", "SELECT regent.put_back()").await
             }
             false => Ok(()),
         }
@@ -223,7 +225,7 @@ impl<'l> Loader<'l> {
 
     async fn replace(&self, table: &Table, condition: &str) -> Result<u64, SqlError> {
         let delete = format!("DELETE FROM {} WHERE {condition}", table.name);
-        self.writer.execute("delete the old copy", &delete).await?;
+        self.writer.execute("delete the old rows", &delete).await?;
         self.copy(table, condition, &table.name).await
     }
 
@@ -231,7 +233,7 @@ impl<'l> Loader<'l> {
         let (name, columns) = (&table.name, table.columns.join(", "));
         let create =
             format!("CREATE TABLE {INCOMING} AS SELECT {columns} FROM {name} WITH NO DATA");
-        self.writer.execute("make a temporary table", &create).await?;
+        self.writer.execute("create a temporary table", &create).await?;
         let row_count = self.copy(table, condition, INCOMING).await?;
         let (same_key, same_row) = (same(local.key.iter()), same(table.columns.iter()));
         // Both tables have the partition column, so the condition needs the name of its row.
@@ -310,7 +312,7 @@ impl<'l> Loader<'l> {
         }
         let mut tries = 0;
         let sql = format!("SAVEPOINT lift; SELECT regent.lift({id}); RELEASE lift");
-        while let Err(error) = self.writer.execute("lift a constraint", &sql).await {
+        while let Err(error) = self.writer.execute("temporarily drop a constraint", &sql).await {
             tries += 1;
             match refusal(&error).map(DbError::code) {
                 Some(&SqlState::LOCK_NOT_AVAILABLE) if tries < LOCK_TRIES => {}

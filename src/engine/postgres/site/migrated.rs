@@ -51,12 +51,12 @@ impl Open for (Client, Connection) {
 /// Installs what notices migrations, and derives guards and sequences again. Returns the tables that needed
 /// it.
 pub(super) async fn renew(site: &Found) -> Result<Vec<String>, SiteError> {
-    site.run("install the records of migrations", OBJECTS).await?;
+    site.run("set up the tracking of schema migrations", OBJECTS).await?;
     let sql = "SELECT ARRAY(SELECT id::text FROM regent.shared_keys WHERE kept <> wanted
       UNION SELECT id::text FROM regent.stray_sequences()) AS names";
     let names: Vec<String> = get(&site.row(sql).await?, "names")?;
     if !names.is_empty() {
-        site.run("renew the guards", "SELECT regent.renew()").await?;
+        site.run("update the tables' write guards", "SELECT regent.renew()").await?;
     }
     Ok(names)
 }
@@ -98,7 +98,10 @@ async fn streams(sites: &[Found]) -> Result<Result<(), Unsettled>, SiteError> {
             stuck.extend((!has_arrived && errors - errors_then >= STUCK_ERRORS).then_some(site));
         }
         if let Some(site) = stuck.first() {
-            let why = format!("the stream into {} has a change of the old schema", site.name);
+            let why = format!(
+                "replication to {} is stuck on a change that was made under the old schema",
+                site.name
+            );
             return Ok(Err(Unsettled { why, refills: stuck.iter().map(|it| it.side).collect() }));
         }
         if has_all {
@@ -106,7 +109,7 @@ async fn streams(sites: &[Found]) -> Result<Result<(), Unsettled>, SiteError> {
         }
         if Instant::now() >= by {
             return Err(SiteError::Unfit(
-                "a stream between the sites is behind: see `regent partitions list`".into(),
+                "replication between the sites is behind: see `regent partitions list`".into(),
             ));
         }
         sleep(LOOK).await;

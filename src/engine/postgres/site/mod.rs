@@ -106,19 +106,25 @@ impl Site {
             link => link?,
         };
         // A setting of the database or the role must not weaken a receipt.
-        link.execute("set the session up", "SET synchronous_commit = on").await?;
+        link.execute("set up the session", "SET synchronous_commit = on").await?;
         let (options, database) = (Arc::clone(&self.options), database.to_owned());
         let session = Session { link, options, owner: self.owner, database };
         session.end_lane(lane).await?;
         let sql = "SELECT to_regclass('regent.site') IS NOT NULL AS is_there";
-        if !get::<bool>(&session.row("look for the site", sql).await?, "is_there")? {
+        if !get::<bool>(
+            &session.row("check whether the database is a site", sql).await?,
+            "is_there",
+        )? {
             return Ok(None);
         }
-        let row = session.row("read the site", "SELECT format, is_ready FROM regent.site").await?;
+        let row = session
+            .row("read the site's state", "SELECT format, is_ready FROM regent.site")
+            .await?;
         match get::<i32>(&row, "format")? {
             FORMAT => Ok(get::<bool>(&row, "is_ready")?.then_some(session)),
             other => Err(SiteError::Unfit(format!(
-                "the schema regent has format {other}: upgrade this agent"
+                "the schema regent has format {other}, which this agent does not support: upgrade \
+                 the agent"
             ))),
         }
     }
@@ -127,7 +133,7 @@ impl Site {
         let by = Instant::now() + WITHIN;
         let sql = "SELECT to_regrole('regent_link') IS NOT NULL AS is_there";
         let link = Link::open(&self.options, AGENT, For::Facts, by).await?;
-        get(&link.row("look for the site", sql, by).await?, "is_there")
+        get(&link.row("check whether the database is a site", sql, by).await?, "is_there")
     }
 
     /// Whether the server has the settings that a site needs.
@@ -148,7 +154,7 @@ impl Site {
               AND pg_is_in_recovery()) AS dropped,
           EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = 'regent_site_trailing'
             AND NOT temporary AND invalidation_reason IS NULL) AS is_there";
-        Ok(get(&link.row_again("look at the site's slots", sql, by).await?, "is_there")?)
+        Ok(get(&link.row_again("check the site's replication slots", sql, by).await?, "is_there")?)
     }
 }
 
@@ -179,7 +185,9 @@ impl Session {
     pub async fn commit(&self) -> Result<(), SiteError> {
         let sql = "UPDATE regent.beat SET commits = commits + 1 WHERE number = (SELECT number
           FROM regent.site)";
-        self.acknowledged("commit under the sync set", sql).await.map(drop)
+        self.acknowledged("commit with confirmation from the synchronous standbys", sql)
+            .await
+            .map(drop)
     }
 
     async fn end_lane(&self, lane: Lane) -> Result<(), SiteError> {

@@ -33,7 +33,10 @@ async fn pin(reader: &Link, tables: &[Table]) -> Result<(), SiteError> {
     else {
         return Ok(());
     };
-    Err(SiteError::Unfit(format!("table {} was rewritten meanwhile", get::<&str>(&row, "name")?)))
+    Err(SiteError::Unfit(format!(
+        "table {} was rewritten during the refill",
+        get::<&str>(&row, "name")?
+    )))
 }
 
 /// The rows of `table` that belong to these partitions; `None`: it has none.
@@ -71,11 +74,15 @@ impl Session {
         let values = values.as_deref();
         let (mut there, slot) = (self.reach(source).await?, slot_name(role, source));
         if !there.is_whole && values != Some(&[]) {
-            return Err(SiteError::Unfit("the other site has no whole copy to load".to_owned()));
+            return Err(SiteError::Unfit(
+                "the other site does not have a complete copy of the data to load".to_owned(),
+            ));
         }
         // A site that was given up without a proof may not have heard of it yet.
         if there.writes_any(&list(&self.partitions("is_open").await?)).await? {
-            return Err(SiteError::Unfit("the other site has not shut its gates yet".to_owned()));
+            return Err(SiteError::Unfit(
+                "the other site still accepts writes for partitions that this site owns".to_owned(),
+            ));
         }
         let login = (LINK, &there.password, self.database.as_str());
         let reader =
@@ -89,7 +96,9 @@ impl Session {
         let Some((point, snapshot)) =
             made.get(1).and_then(|it| it.parse::<Lsn>().ok()).zip(made.get(2))
         else {
-            return Err(SiteError::Unfit("the other site has made no slot".to_owned()));
+            return Err(SiteError::Unfit(
+                "the other site did not create the replication slot".to_owned(),
+            ));
         };
         let begin = format!(
             "BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY; SET TRANSACTION SNAPSHOT {}",
@@ -102,7 +111,7 @@ impl Session {
         self.has_the_same(&theirs).await?;
         pin(&reader, &theirs).await?;
         let column: String = get(
-            &self.row("read the site", "SELECT part_column FROM regent.site").await?,
+            &self.row("read the site's state", "SELECT part_column FROM regent.site").await?,
             "part_column",
         )?;
         self.link.execute("begin the refill", "SELECT regent.begin_refill()").await?;

@@ -52,7 +52,9 @@ fn failed(address: &str) -> impl FnOnce(io::Error) -> SiteError {
 }
 
 async fn bounded<T>(within: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    timeout(within, work).await.unwrap_or_else(|_| Err(io::Error::other("no answer came in time")))
+    timeout(within, work)
+        .await
+        .unwrap_or_else(|_| Err(io::Error::other("the server did not respond in time")))
 }
 
 impl Remote {
@@ -148,7 +150,7 @@ impl Session {
             .zip(system.get(2).and_then(|it| it.parse().ok()));
         let Some(found) = found.filter(|_| !is_whole.is_empty()) else {
             return Err(failed(&there.address)(io::Error::other(
-                "it is not the primary of that site",
+                "the server is not the primary of that site",
             )));
         };
         ((there.timeline, there.end), there.is_whole) = (found, is_whole == "t");
@@ -198,7 +200,7 @@ impl Session {
 
     pub(super) async fn heard(&self) -> Result<Heard, SiteError> {
         let sql = "SELECT regent.position() AS position, timeline FROM regent.site";
-        let row = self.row("read the position of the stream", sql).await?;
+        let row = self.row("read the subscription's LSN", sql).await?;
         let timeline = u32::try_from(get::<i64>(&row, "timeline")?).unwrap_or(0);
         Ok(Heard { position: lsn(get(&row, "position")?), timeline })
     }
@@ -209,12 +211,12 @@ impl Session {
         let slot = slot_name(role, source);
         let Some((had, _)) = self.subscription().await? else {
             return Ok(Some(Fact::Broken {
-                why: "it has no subscription".to_owned(),
+                why: "the site has no subscription to the other site".to_owned(),
                 both: false,
             }));
         };
         if !self.partitions("is_lacking").await?.is_empty() {
-            let why = "it has lost rows that the other site has handed over".to_owned();
+            let why = "the site has lost rows that the other site handed over to it".to_owned();
             return Ok(Some(Fact::Broken { why, both: false }));
         }
         if had != slot {
@@ -294,7 +296,12 @@ impl Session {
                     role,
                     "an idle transaction blocked the other site's changes; terminated its session"
                 ),
-                false => stays = Some(format!("session {pid} of {role} blocks the apply worker")),
+                false => {
+                    stays = Some(format!(
+                        "session {pid} of role {role} is blocking the logical replication apply \
+                         worker"
+                    ))
+                }
             }
         }
         Ok(stays)

@@ -120,7 +120,7 @@ impl Postgres {
         let options = &self.options;
         let listed = timeout(options.copy_stall, archive.list(options, self.programs())).await;
         let catalog = match listed
-            .map_err(|_| refused("the backup program does not answer"))
+            .map_err(|_| refused("the backup program does not respond"))
             .and_then(|it| Ok(it?))
         {
             Err(error) if self.setbacks.lock().furthest == 0 => {
@@ -169,7 +169,7 @@ impl Postgres {
 async fn refused_segment(primary: &Link) -> Result<Option<String>, SqlError> {
     let sql = "SELECT CASE WHEN last_failed_time > coalesce(last_archived_time, '-infinity')
         THEN last_failed_wal END AS failed FROM pg_stat_archiver";
-    get(&primary.row("look at the archiver", sql, Instant::now() + QUESTION).await?, "failed")
+    get(&primary.row("read the archiver's status", sql, Instant::now() + QUESTION).await?, "failed")
 }
 
 impl Attempt<'_> {
@@ -277,7 +277,7 @@ impl Attempt<'_> {
             (written.saturating_sub(present) + read.min(present), written + (read >> 20))
         };
         for warning in self.write(work, measure, &|it| self.tell(it.min(backup.bytes))).await?? {
-            tracing::warn!(warning, "the backup program warns; going on with the clone");
+            tracing::warn!(warning, "the backup program printed a warning; continuing the clone");
         }
         self.copy.make_wal_dir()?;
         host_files::put_back(options, programs, self.dir()).await?;

@@ -57,7 +57,7 @@ impl Staging {
                 None => Staged { port: 0, ..staged },
             };
         }
-        notes.insert(0, format!("the copy took {:.1} s", begun.elapsed().as_secs_f64()));
+        notes.insert(0, format!("preparing the copy took {:.1} s", begun.elapsed().as_secs_f64()));
         staged.is_archive_in_use =
             self.live.is_archive_in_use(order, self.archive_timeout, progress).await?;
         Ok((notes, staged))
@@ -144,7 +144,7 @@ impl Staging {
             (None, Some(tally)) => tally.read(&self.live.options, self.live.programs()).await?,
             (None, None) => {}
         }
-        progress("writes checkpoints".to_owned());
+        progress("writing checkpoints".to_owned());
         // A restore also runs beside a server that is dead.
         let (staged, _) = tokio::join!(
             server.psql.run("postgres", "CHECKPOINT"),
@@ -183,11 +183,13 @@ impl Staging {
                 StageError::unless(Vec::from_iter(tally.unread()))?;
                 if let Some(table) = tally.changed().first() {
                     return Err(refused(format!(
-                        "a worker of the server wrote to {table} after the last mark"
+                        "a background worker wrote to {table} after the last change was sent to \
+                         the copy"
                     )));
                 }
                 vec![format!(
-                    "proof: the copy has the last mark, and the WAL up to {end} changes no table after it"
+                    "proof: the copy has the primary's final marker, and the later WAL up to \
+                     {end} changes no table"
                 )]
             }
             (Goal::Upgrade { version, .. }, _) => {
@@ -200,14 +202,16 @@ impl Staging {
             }
         };
         let aside = dirs::before(&options, order.id);
-        let kept =
-            format!("the former data stays in {} until `regent database discard`", aside.display());
+        let kept = format!(
+            "the previous data is kept in {} until you run `regent database discard`",
+            aside.display()
+        );
         Ok(([notes, std::mem::take(&mut self.notes), vec![kept]].concat(), self.describe().await?))
     }
 
     async fn clean_end(&self) -> Result<Lsn, StageError> {
         let stop = self.live.clean_stop().await?;
-        Ok(stop.ok_or_else(|| refused("the primary did not stop in order"))?.end)
+        Ok(stop.ok_or_else(|| refused("the primary did not shut down cleanly"))?.end)
     }
 
     /// The stop of the primary does not wait for a standby that lags, so the rest may have to come from
@@ -242,5 +246,5 @@ impl Staging {
 }
 
 pub(super) fn gone() -> StageError {
-    refused("the staged copy is gone")
+    refused("the staged copy of the data no longer exists")
 }

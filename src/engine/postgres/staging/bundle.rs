@@ -153,13 +153,17 @@ pub(super) fn unpack(stop: Stop, (old_dir, new): (&Path, &Path), owner: Owner) -
         .all(|it| matches!(it, Component::Normal(_)))
     {
         true => Ok(dir.join(path)),
-        false => Err(io::Error::other(format!("the bundle names {}", path.display()))),
+        false => Err(io::Error::other(format!(
+            "the upgraded files sent by the upgrading instance include the invalid path {}",
+            path.display()
+        ))),
     };
     if (next(&mut from)? != Entry::Stop(stop) || !stop.is_clean)
         && !leaves_out(Mutant::LinksAtCheckpoint)
     {
         return Err(io::Error::other(
-            "its copy has not replayed the builder's shutdown checkpoint",
+            "this standby's copy has not replayed the shutdown checkpoint of the upgrading \
+             instance's copy",
         ));
     }
     let mut linked_bytes = 0;
@@ -187,7 +191,11 @@ pub(super) fn unpack(stop: Stop, (old_dir, new): (&Path, &Path), owner: Owner) -
                 }
             }
             Entry::End => return Ok(linked_bytes),
-            Entry::Stop(_) => return Err(io::Error::other("the bundle has two beginnings")),
+            Entry::Stop(_) => {
+                return Err(io::Error::other(
+                    "the upgraded files sent by the upgrading instance have a duplicate header",
+                ));
+            }
         }
     }
 }

@@ -33,14 +33,16 @@ pub(super) const SLOT_IS_LOST: &str = "is lost: its subscriber must copy the tab
 
 /// The note for objects that a cutover loses, if the server cannot list them.
 pub(super) fn unknown_loss(kinds: &str) -> String {
-    format!("the server does not answer, so it is unknown which of these are lost: {kinds}")
+    format!(
+        "PostgreSQL does not respond, so Regent cannot list which of these will be lost: {kinds}"
+    )
 }
 
 impl Staging {
     /// The archive that a restore reads.
     pub(super) fn archive(&self, of: &str) -> Result<Archive, StageError> {
         let own = self.live.options.archive.clone();
-        let own = own.ok_or_else(|| refused("the agent's file has no [backup] table"))?;
+        let own = own.ok_or_else(|| refused("the agent's config file has no [backup] section"))?;
         Ok(Archive { service: of.to_owned(), ..own })
     }
 
@@ -93,7 +95,7 @@ impl Staging {
                 let all = dirs::kept(options)?.into_iter();
                 let one = |dir: std::path::PathBuf| {
                     format!(
-                        "{} removes {} ({} MiB)",
+                        "{} deletes {} ({} MiB)",
                         self.me,
                         dir.display(),
                         paths::bytes_below(&dir) >> 20
@@ -153,7 +155,9 @@ impl Staging {
         )];
         let now = pg_control::data_version(&options.data_dir)?.filter(|it| *it != backup.version);
         plan.extend(
-            now.map(|now| format!("the service goes from PostgreSQL {now} to {}", backup.version)),
+            now.map(|now| {
+                format!("the service changes from PostgreSQL {now} to {}", backup.version)
+            }),
         );
         plan.extend(self.suspect_backup(of, backup));
         plan.extend(route.why.into_iter().chain(route.caveats));
@@ -164,7 +168,9 @@ impl Staging {
     async fn losses(&self, goal: &Goal) -> Vec<String> {
         let slots = self.live.logical_slots(&SLOT_IS_LOST.replacen("is", "will be", 1)).await;
         let prepared = match goal {
-            Goal::Upgrade { .. } => self.live.prepared(Duration::ZERO, "must end first").await,
+            Goal::Upgrade { .. } => {
+                self.live.prepared(Duration::ZERO, "must be committed or rolled back first").await
+            }
             _ => self.live.prepared(Duration::ZERO, "will be discarded").await,
         };
         let unlogged =
@@ -187,17 +193,22 @@ impl Staging {
 
     /// What no upgrade can carry. It is asked for again before the pause.
     pub(super) async fn uncarried(&self) -> Result<Vec<String>, StageError> {
-        let slots =
-            self.live.logical_slots("would be lost: drop it, and make it again afterwards").await?;
-        let prepared =
-            self.live.prepared(FORGOTTEN, "is forgotten: commit it or roll it back").await?;
+        let slots = self
+            .live
+            .logical_slots("would be lost: drop it, and create it again afterwards")
+            .await?;
+        let prepared = self
+            .live
+            .prepared(FORGOTTEN, "has been open for too long: commit it or roll it back")
+            .await?;
         let mut all = [slots, prepared].concat();
         // The archive takes no WAL of the old version once it is prepared for the new one.
         if self.live.options.archive.is_some()
             && let Err(error) = self.live.demand_own_archive().await
         {
             all.push(format!(
-                "the archive would lack the last WAL of this version for good: {error}"
+                "the archive would permanently miss the last WAL of the current PostgreSQL \
+                 version: {error}"
             ));
         }
         Ok(all)
@@ -213,7 +224,8 @@ impl Staging {
             return Ok(());
         }
         Err(refused(format!(
-            "PostgreSQL's user cannot enter {}: allow that in each directory above it (chmod o+x)",
+            "PostgreSQL's user cannot access {}: grant execute permission on every directory \
+             above it (chmod o+x)",
             dir.display()
         )))
     }
@@ -225,8 +237,7 @@ impl Staging {
         let sql = "SELECT setting, current_setting('huge_pages') AS pages FROM pg_settings
             WHERE name = 'shared_buffers'";
         let ask = async {
-            let row =
-                self.live.monitor(by).await?.row("read the memory's settings", sql, by).await?;
+            let row = self.live.monitor(by).await?.row("read the memory settings", sql, by).await?;
             Ok::<_, SqlError>([get(&row, "setting")?, get(&row, "pages")?])
         };
         let Ok(running) = ask.await else { return Ok(()) };
@@ -234,8 +245,8 @@ impl Staging {
             trial_start::lacks_memory(&self.live.options, self.live.programs(), running).await?;
         StageError::unless(Vec::from_iter(why.map(|why| {
             format!(
-                "shared_buffers or huge_pages has changed, and a trial start fails: {why}. Take the \
-                 change back, or run `regent restart` first"
+                "shared_buffers or huge_pages has changed, and a test start with the new value \
+                 fails: {why}. Revert the change, or run `regent restart` first"
             )
         })))
     }
@@ -251,7 +262,7 @@ impl Staging {
         let dir = &paths::cutover_stem(&options.data_dir);
         match layout::has_room_beside(dir, programs.owner) {
             true => Ok(()),
-            false => Err(refused(format!("no directory can be made beside {}", dir.display()))),
+            false => Err(refused(format!("cannot create a directory next to {}", dir.display()))),
         }
     }
 
@@ -270,7 +281,10 @@ impl Staging {
         }
         let kept = match dirs::kept(&self.live.options)?.is_empty() {
             true => "",
-            false => "; `regent database discard` removes the kept data",
+            false => {
+                "; `regent database discard` deletes the data kept from earlier restores and \
+                 upgrades"
+            }
         };
         let (parent, needs, free) = (parent.display(), needs >> 20, free >> 20);
         Err(refused(format!("{parent} has {free} MiB free, and the copy needs {needs} MiB{kept}")))
@@ -280,7 +294,9 @@ impl Staging {
     pub(super) fn has_no_tablespace(&self) -> Result<(), StageError> {
         match durable::names(&self.live.options.data_dir.join("pg_tblspc"))?.is_empty() {
             true => Ok(()),
-            false => Err(refused("the database has tablespaces, which a cutover cannot stage")),
+            false => Err(refused(
+                "the database has tablespaces, which Regent's restore and upgrade do not support",
+            )),
         }
     }
 
@@ -300,16 +316,20 @@ impl Staging {
         let Some(version) = pg_control::data_version(&kept)? else {
             // An instance that came later is cloned.
             return match order.builder == self.me {
-                true => Err(refused(format!("{} has no database", kept.display()))),
+                true => Err(refused(format!(
+                    "{} does not contain a PostgreSQL cluster",
+                    kept.display()
+                ))),
                 false => Ok(Vec::new()),
             };
         };
         options.programs(version)?;
         let aside = dirs::before(options, order.id);
         Ok(vec![
-            format!("{} (PostgreSQL {version}) becomes the data", kept.display()),
+            format!("{} (PostgreSQL {version}) becomes the data directory", kept.display()),
             format!(
-                "all commits since that cutover are discarded; a copy stays in {}",
+                "all commits since that restore or upgrade are discarded; a copy of the current \
+                 data is kept in {}",
                 aside.display()
             ),
         ])
@@ -320,14 +340,16 @@ impl Staging {
         source: &Source,
         to: Option<WallMs>,
     ) -> Result<String, StageError> {
-        let to = to.ok_or_else(|| refused("a restore from a delayed standby needs a moment"))?;
+        let to =
+            to.ok_or_else(|| refused("a restore from a delayed standby needs a target time"))?;
         let newest = NewestCommit::of_standby(&self.live.options, source).await?;
         newest.demand_not_after(to, "the delayed standby")?;
         Ok(match newest {
             NewestCommit::At(at) => format!("the delayed standby has replayed up to {}", utc(at)),
             NewestCommit::NotAfter(at) => {
                 format!(
-                    "the delayed standby has replayed no commit, and has none after {}",
+                    "the delayed standby has not replayed any commit, and its data has no commit \
+                     later than {}",
                     utc(at)
                 )
             }
@@ -341,8 +363,8 @@ impl Staging {
         let is_suspect = are_known || backups_suspect_until.is_some_and(|at| backup.ended <= at);
         (is_own && is_suspect).then(|| {
             format!(
-                "backup {} may contain a difference that `regent verify` has found; if so, every \
-                 instance gets it",
+                "backup {} may contain a data difference that `regent verify` found; if so, the \
+                 restore copies it to every instance",
                 backup.id
             )
         })
@@ -356,12 +378,14 @@ impl Staging {
     ) -> Result<Vec<String>, StageError> {
         let (options, now) = (&self.live.options, self.live.programs().version);
         if version <= now {
-            return Err(refused(format!("the data is of PostgreSQL {now}: name a later version")));
+            return Err(refused(format!(
+                "the database already runs PostgreSQL {now}: specify a later version"
+            )));
         }
         let (new, bytes) = (options.programs(version)?, self.size().await);
         self.has_room(bytes)?;
         let mut plan = vec![format!(
-            "PostgreSQL {now} to {version} ({}), on a copy of {} MiB beside each data directory",
+            "PostgreSQL {now} to {version} ({}), on a copy of {} MiB next to each data directory",
             new.bin.display(),
             bytes >> 20
         )];
@@ -388,7 +412,7 @@ impl Staging {
         if let (Some(primary), Way::Logical) = (&primary, way) {
             obstacles.extend(logical::obstacles(primary).await?);
             plan.push(
-                "a change of a schema, a role or a database meanwhile ends the upgrade".to_owned(),
+                "changing a schema, role or database during the upgrade aborts it".to_owned(),
             );
         }
         StageError::unless(obstacles)?;

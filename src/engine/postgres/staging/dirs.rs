@@ -121,7 +121,7 @@ pub(super) fn swap(
         if before.exists() {
             return Ok(false);
         }
-        return Err(DiskError::Setting(format!("{} is gone", incoming.display())));
+        return Err(DiskError::Setting(format!("{} no longer exists", incoming.display())));
     }
     super::sandbox::unlock(&incoming)?;
     if !before.exists() {

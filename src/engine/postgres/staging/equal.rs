@@ -150,7 +150,7 @@ pub(super) async fn in_the_pause(
     }
     comparison.busy_rows(busy).await;
     if !comparison.take_busy().is_empty() {
-        return Err(refused("rows change although clients are shut out"));
+        return Err(refused("rows are still changing although clients are blocked"));
     }
     demand_equal(comparison.finish()).map(drop)
 }

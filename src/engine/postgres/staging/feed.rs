@@ -202,7 +202,7 @@ impl<'f> Feed<'f> {
             Some(error) => Err(error),
             None if self.asked > *last_archived => Ok(()),
             None => Err(refused(format!(
-                "replay ended before the archive does: the WAL segment {} is damaged",
+                "replay stopped before the end of the archive: WAL segment {} is damaged",
                 line.file_of(self.asked, *segment_bytes)
             ))),
         }

@@ -240,14 +240,17 @@ impl<'c> Catalogs<'c> {
             });
             all.extend(libraries.iter().map(|(name, user)| {
                 format!(
-                    "{user} needs the library {name}, which PostgreSQL {version} lacks here: install it, \
-                     update its extension, or drop the function"
+                    "{user} needs the library {name}, which is not installed for PostgreSQL \
+                     {version} on this host: install it, update its extension, or drop the \
+                     function"
                 )
             }));
         }
         for (name, user) in settings {
             if trial_start::setting(new, &empty.options.data_dir, None, &name).await?.is_err() {
-                all.push(format!("{user} sets {name}, which PostgreSQL {version} lacks: RESET it"));
+                all.push(format!(
+                    "{user} sets {name}, which does not exist in PostgreSQL {version}: RESET it"
+                ));
             }
         }
         Ok(all)
@@ -255,8 +258,12 @@ impl<'c> Catalogs<'c> {
 
     /// One sentence for each database that was not read.
     pub fn notes(&self) -> impl Iterator<Item = String> {
-        let note =
-            |it| format!("{REWIND} cannot enter database {it}, so only a rehearsal checks it");
+        let note = |it| {
+            format!(
+                "{REWIND} cannot connect to database {it}, so only a rehearsal of the upgrade can \
+                 check that database"
+            )
+        };
         self.unread.iter().map(note)
     }
 }

@@ -133,7 +133,7 @@ pub(super) async fn obstacles(primary: &Psql) -> Result<Vec<String>, StageError>
     lines.extend(all.drain(..).map(|(database, line)| format!("in database {database}, {line}")));
     Ok(lines
         .into_iter()
-        .map(|line| format!("the logical way: {line}; or use --way physical"))
+        .map(|line| format!("cannot upgrade by logical replication: {line}; or use --way physical"))
         .collect())
 }
 
@@ -149,7 +149,7 @@ pub(super) async fn remove(server: &Psql) -> Result<(), StageError> {
 /// The position up to which a server has inserted WAL.
 pub(super) async fn position(server: &Psql) -> Result<Lsn, StageError> {
     let text = server.run("postgres", "SELECT pg_current_wal_insert_lsn()").await?;
-    text.parse().map_err(|_| refused(format!("{text:?} is no position of the WAL")))
+    text.parse().map_err(|_| refused(format!("{text:?} is not a valid LSN")))
 }
 
 impl Follower {
@@ -173,7 +173,8 @@ impl Follower {
                     let open = open.lines().collect::<Vec<_>>().join(", ");
                     if !open.is_empty() {
                         progress(format!(
-                            "the slot in database {name} waits for the end of {open}"
+                            "creating the replication slot in database {name}: waiting for {open} \
+                             to end"
                         ));
                     }
                 }

@@ -94,12 +94,13 @@ impl Copy {
             ..self.options.clone()
         };
         let (pace, copy) = (pace::Pace::begin(), Postgres::new(options)?);
-        let tell = |Copied { bytes, total }| progress(format!("copies: {}", pace.at(bytes, total)));
+        let tell =
+            |Copied { bytes, total }| progress(format!("copying: {}", pace.at(bytes, total)));
         let mut work = std::pin::pin!(copy.clone_from(source, false, &tell));
         loop {
             match tokio::time::timeout(pace::STALLED_AFTER, &mut work).await {
                 Ok(done) => return Ok(done.map(drop)?),
-                Err(_) => progress(format!("copies: {}", pace.text(Instant::now()))),
+                Err(_) => progress(format!("copying: {}", pace.text(Instant::now()))),
             }
         }
     }
@@ -228,8 +229,12 @@ impl Staging {
     /// and that user owns the files anyway.
     async fn superuser(&self) -> Result<Psql, StageError> {
         let (options, by) = (&self.live.options, Instant::now() + RELOAD);
-        let missing =
-            || refused("the logical way needs postgres.socket_dir; or use --way physical");
+        let missing = || {
+            refused(
+                "an upgrade by logical replication needs postgres.socket_dir: set it, or use \
+                 --way physical",
+            )
+        };
         let socket_dir = options.socket_dir.clone().ok_or_else(missing)?;
         let sql = "SELECT rolname::text AS name FROM pg_roles WHERE oid = 10";
         let row = self.live.monitor(by).await?.row("ask for the superuser", sql, by).await?;
@@ -284,7 +289,10 @@ impl Staging {
                 self.is_prepared.then(|| ("wal_retrieve_retry_interval", "500".to_owned()));
             let plain = (Reach::Upstream(source.port), Settings::from_iter(patience));
             let mut server = copy.follow((&copy, source), plain, progress).await?;
-            progress("replays what the builder has written meanwhile".to_owned());
+            progress(
+                "replaying the WAL that the staged copy's source has written in the meantime"
+                    .to_owned(),
+            );
             let is_near = "pg_last_wal_receive_lsn() - pg_last_wal_replay_lsn() < 1048576";
             server.until(is_near, progress).await?;
             self.staged = Some((copy, server));
@@ -314,7 +322,8 @@ impl Staging {
             self.copy(order, source, progress).await?;
         }
         let has_all = format!("pg_last_wal_replay_lsn() >= '{}'", order.staged.end);
-        let late = "its copy has not got the builder's last WAL within a minute";
+        let late =
+            "this instance's copy did not receive the last WAL from its source within a minute";
         self.server()?.within(Duration::from_secs(60), &has_all, late, progress).await?;
         self.renew_files().await?;
         self.stop_server().await
@@ -329,7 +338,7 @@ impl Staging {
         host_files::lend(&self.live.options, options, programs.owner)?;
         host_files::carry_over(options, programs, &options.data_dir).await?.map_err(|why| {
             refused(format!(
-                "PostgreSQL {} refuses this host's new settings: {why}",
+                "PostgreSQL {} rejects this host's new settings: {why}",
                 programs.version
             ))
         })
@@ -421,7 +430,10 @@ impl Staging {
     pub async fn discard_kept(&self) -> Result<(), StageError> {
         // The operator may need the space of the kept data in order to get the server running again.
         if let Err(error) = self.live.record_kept_timelines().await {
-            tracing::warn!(%error, "cannot record the kept data's timelines; discarding it anyway");
+            tracing::warn!(
+                %error,
+                "cannot record the timelines of the old data; discarding the data anyway"
+            );
         }
         let all = |options: &Options, programs: &Programs| {
             let remove =

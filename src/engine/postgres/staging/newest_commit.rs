@@ -51,9 +51,9 @@ impl NewestCommit {
                (extract(epoch FROM checkpoint_time) * 1000)::bigint AS checkpoint_ms
              FROM pg_control_checkpoint()"
         );
-        let row = link.row("ask the delayed standby", &sql, by).await?;
+        let row = link.row("query the delayed standby", &sql, by).await?;
         if !get::<bool>(&row, "is_standby")? {
-            return Err(refused("that instance is the primary"));
+            return Err(refused("that instance is the primary, not a delayed standby"));
         }
         let checkpoint_ms = get::<i64>(&row, "checkpoint_ms")?.unsigned_abs();
         Ok(match get::<Option<i64>>(&row, "commit_ms")? {
@@ -79,7 +79,7 @@ impl NewestCommit {
         if answer.is_empty() {
             return Ok(self);
         }
-        let unreadable = |_| refused(format!("{answer:?} is not the time of a commit"));
+        let unreadable = |_| refused(format!("{answer:?} is not a valid commit timestamp"));
         answer.parse().map(|ms| Self::At(WallMs(ms))).map_err(unreadable)
     }
 
@@ -89,7 +89,8 @@ impl NewestCommit {
         match self {
             _ if self.bound() <= target => Ok(()),
             Self::At(_) => Err(refused(format!(
-                "{what} has already replayed a commit of {at}, after the target time {target_text}"
+                "{what} has already replayed a commit from {at}, which is after the target time \
+                 {target_text}"
             ))),
             Self::NotAfter(_) => Err(refused(format!(
                 "{what} may already contain commits after the target time {target_text}: it has \

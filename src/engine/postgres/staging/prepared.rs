@@ -48,7 +48,7 @@ impl Staging {
     /// Of the builder: its copy of the old version, which the standbys' copies are to follow.
     pub(super) async fn describe_unconverted(&mut self, port: u16) -> Result<Staged, StageError> {
         let end = self.server()?.psql.run("postgres", "SELECT pg_last_wal_replay_lsn()").await?;
-        let end = end.parse().map_err(|_| refused(format!("{end:?} is no position of the WAL")))?;
+        let end = end.parse().map_err(|_| refused(format!("{end:?} is not a valid LSN")))?;
         let (version, extensions) = (self.live.programs().version, self.extensions.clone());
         Ok(Staged { port, version, timeline: 0, end, extensions, is_archive_in_use: None })
     }
@@ -61,7 +61,7 @@ impl Staging {
         let (Some((_, count)), Some((_, server))) = (&mut self.followed, &mut self.staged) else {
             return Ok(());
         };
-        progress("waits for the copies of the standbys".to_owned());
+        progress("waiting for the standbys to prepare their copies".to_owned());
         let end = server.psql.run("postgres", "SELECT pg_last_wal_receive_lsn()").await?;
         let have_all = format!(
             "pg_last_wal_replay_lsn() >= '{end}' AND NOT EXISTS (SELECT {STREAMS} AND replay_lsn < '{end}')"
@@ -89,7 +89,7 @@ impl Staging {
         );
         let clone = async {
             if self.differences.are_known {
-                return Err(refused("a verification has found that instances differ"));
+                return Err(refused("`regent verify` has found that instances differ"));
             }
             let link = self.live.monitor(by).await?;
             while !get(&link.row("wait for the standby's replay", &sql, by).await?, "is_near")? {
@@ -101,7 +101,11 @@ impl Staging {
             copy.clone_own(progress).await
         };
         let Err(error) = clone.await else { return true };
-        tracing::warn!(%error, "cannot clone this standby for the upgrade; cloning the builder's copy");
+        tracing::warn!(
+            %error,
+            "cannot clone this standby for the upgrade; cloning the upgrading instance's copy \
+             instead"
+        );
         false
     }
 
@@ -112,10 +116,11 @@ impl Staging {
         source: &Source,
         progress: Progress<'_>,
     ) -> Result<(), StageError> {
-        progress("links its relation files to the new catalogs".to_owned());
+        progress("linking the data files to the upgraded catalogs".to_owned());
         let note = match self.link(order, source, progress).await {
             Ok(bytes) => format!(
-                "proof: the copy of {} stopped at the builder's shutdown checkpoint, and links {} MiB",
+                "proof: the copy on {} stopped at the same shutdown checkpoint as the upgraded \
+                 copy, and reuses {} MiB through hard links",
                 self.me,
                 bytes >> 20
             ),
@@ -123,7 +128,7 @@ impl Staging {
                 let why = error.with_causes();
                 tracing::warn!(why, "cannot link the prepared copy; cloning the upgraded data");
                 self.discard().await?;
-                format!("{} was cloned in the pause: {why}", self.me)
+                format!("{} had to be cloned in the pause of writes: {why}", self.me)
             }
         };
         self.notes.push(note);
@@ -141,7 +146,9 @@ impl Staging {
         let Copy { options, programs } = &copy;
         let stop = async {
             let has_all = "pg_last_wal_replay_lsn() >= pg_last_wal_receive_lsn()";
-            server.within(QUESTION, has_all, "its copy lags", progress).await?;
+            server
+                .within(QUESTION, has_all, "this standby's copy is behind in WAL replay", progress)
+                .await?;
             server.stop().await
         };
         let ((), settings) = tokio::try_join!(stop, copy.download(source))?;
@@ -193,8 +200,9 @@ impl Copy {
         file.flush().await.map_err(failed("write", &path))?;
         let columns =
             DEMANDED.map(|(key, _)| format!("current_setting('{key}') AS {key}")).join(", ");
-        let row =
-            link.row("read the builder's settings", &format!("SELECT {columns}"), by()).await?;
+        let row = link
+            .row("read the upgraded copy's settings", &format!("SELECT {columns}"), by())
+            .await?;
         DEMANDED.into_iter().map(|(key, _)| Ok((key, get(&row, key)?))).collect()
     }
 }

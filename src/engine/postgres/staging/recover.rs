@@ -74,7 +74,7 @@ impl Copy {
                 done = &mut work => break done?.map_err(|error| advised(&error.into(), route))?,
                 bytes = measure(dir) => {
                     let so_far = pace.at(bytes, backup.bytes);
-                    progress(format!("restores backup {}: {so_far}", backup.id));
+                    progress(format!("restoring backup {}: {so_far}", backup.id));
                 }
             }
         };
@@ -82,7 +82,7 @@ impl Copy {
         self.make_wal_dir()?;
         host_files::put_back(options, programs, dir).await?;
         pg_rewind::close_copy(options, programs)?;
-        let warnings = warnings.iter().map(|it| format!("the backup program warns: {it}"));
+        let warnings = warnings.iter().map(|it| format!("warning from the backup program: {it}"));
         Ok((warnings.collect(), archive_timeout))
     }
 
@@ -121,7 +121,7 @@ impl Copy {
             ((feed.command(), route.line.timeline), least.max(route.newest_timeline + 1));
         let tell = |server: &Server, stall: Option<String>| {
             let (bytes, total) = replayed(server, route);
-            progress(stall.unwrap_or_else(|| format!("replays WAL: {}", pace.at(bytes, total))));
+            progress(stall.unwrap_or_else(|| format!("replaying WAL: {}", pace.at(bytes, total))));
         };
         let replay = async {
             match (
@@ -201,7 +201,7 @@ impl Copy {
         let line = timeline_history::correct(dir, begun, owner)?;
         let parent = line.ancestors.last();
         let fork =
-            parent.ok_or_else(|| refused("the restored copy has begun no new timeline"))?.end;
+            parent.ok_or_else(|| refused("the restored copy did not start a new timeline"))?.end;
         let newest = start.after_replay(&server).await?;
         if let Some(to) = to {
             newest.demand_not_after(to, "the restored copy")?;
@@ -225,7 +225,8 @@ impl Copy {
             }
             timeline = timeline.max(u32::from_str_radix(&name[..8], 16).unwrap_or(0));
             let sql = format!("SELECT pg_read_binary_file('pg_wal/{name}') AS bytes");
-            let (row, path) = (link.row("read its WAL", &sql, by()).await?, into.join(&name));
+            let (row, path) =
+                (link.row("read the delayed standby's WAL", &sql, by()).await?, into.join(&name));
             let written = std::fs::write(&path, get::<&[u8]>(&row, "bytes")?).and_then(|()| {
                 let (uid, gid) = self.programs.owner.unzip();
                 std::os::unix::fs::chown(&path, uid, gid)

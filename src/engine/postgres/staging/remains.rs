@@ -21,7 +21,9 @@ const UNLOGGED: &str = "SELECT oid::regclass::text AS name FROM pg_class
   WHERE relkind = 'r' AND relpersistence = 'u' ORDER BY 1";
 
 async fn names(link: &Link, sql: &str) -> Result<Vec<String>, SqlError> {
-    let rows = link.rows("list what a cutover loses", sql, Instant::now() + QUESTION).await?;
+    let rows = link
+        .rows("list the objects that a restore or upgrade loses", sql, Instant::now() + QUESTION)
+        .await?;
     rows.iter().map(|row| get(row, "name")).collect()
 }
 
@@ -30,7 +32,7 @@ fn sentences(names: &[String], kind: &str, rest: &str) -> Vec<String> {
     let mut all: Vec<_> =
         names.iter().take(NAMED).map(|name| format!("the {kind} {name} {rest}")).collect();
     let more = names.len().saturating_sub(NAMED);
-    all.extend((more > 0).then(|| format!("the same holds for {more} more {kind}s")));
+    all.extend((more > 0).then(|| format!("the same applies to {more} more {kind}s")));
     all
 }
 
@@ -79,7 +81,7 @@ impl Postgres {
         let unknown = sentences(
             &closed,
             "database",
-            "is closed to the agent; its unlogged tables will be empty",
+            "is not accessible to the agent; any unlogged tables in it will be empty",
         );
         Ok([sentences(&tables, "unlogged table", "will be empty, as after a failover"), unknown]
             .concat())

@@ -51,7 +51,7 @@ impl Staging {
         let mut notes = Vec::new();
         if let Some((before, database)) = half_dropped(&done).await?.filter(|_| to.is_some()) {
             progress(format!(
-                "begins again, because the moment lies within DROP DATABASE {database}"
+                "restarting the restore, because the target time is within DROP DATABASE {database}"
             ));
             drop(done);
             self.discard().await?;
@@ -60,12 +60,14 @@ impl Staging {
                 .await?;
             let invalid = done.server.psql.run("postgres", HALF_DROPPED).await?;
             if invalid.lines().any(|line| line.split_once('|').is_some_and(|it| it.1 == database)) {
-                let why =
-                    format!("database {database} is half dropped then: choose an earlier moment");
+                let why = format!(
+                    "DROP DATABASE {database} was in progress: choose an earlier target time"
+                );
                 return Err(refused(why));
             }
             notes.push(format!(
-                "the moment lies within DROP DATABASE {database}, so the restore ends before it"
+                "the target time falls within DROP DATABASE {database}, so the restore stops \
+                 before that statement"
             ));
         }
         self.archive_timeout = done.archive_timeout;
@@ -74,11 +76,12 @@ impl Staging {
         notes.extend(warnings);
         notes.push(match newest {
             NewestCommit::At(at) => {
-                format!("the last restored commit is of {}, at {fork}", utc(at))
+                format!("the last restored commit is from {}, at LSN {fork}", utc(at))
             }
             NewestCommit::NotAfter(at) => {
                 format!(
-                    "the replay ended at {fork} without a commit; the copy has none after {}",
+                    "replay ended at LSN {fork} without replaying a commit; the restored data has \
+                     no commit later than {}",
                     utc(at)
                 )
             }
@@ -96,21 +99,18 @@ impl Staging {
         notes.extend(subscriptions::restored(&server.psql, !is_other).await?);
         notes.extend(remains::prepared_again(&server.psql).await?);
         if let Some(from) = lost_from {
-            progress("lists the later commits".to_owned());
+            progress("listing the commits after the target time".to_owned());
             let list = options.state_dir.join(format!("after-{}.txt", order.id));
             let mut tally = Tally::new(&server.psql, Some(list.clone())).await?;
             tally.read_after((redo.min(from), from), &options, self.live.programs()).await?;
-            notes.extend(tally.summary("after the moment, so far"));
-            notes.push(format!("{} lists each transaction in {}", self.me, list.display()));
+            notes.extend(tally.summary("after the target time, so far"));
+            notes.push(format!("{} lists every transaction in {}", self.me, list.display()));
             self.tally = Some(tally);
         } else if pg_control::data_version(&options.data_dir)?.is_some() {
-            let why = "the present data is of another system or cannot be read";
-            notes.push(format!("{why}: all of it is put aside"));
+            let why = "the current data has a different system identifier or cannot be read";
+            notes.push(format!("{why}: all of it is moved aside"));
         } else if !is_other {
-            notes.push(format!(
-                "{} has no data, so the commits after the moment are unknown",
-                self.me
-            ));
+            notes.push(format!("{} has no data, so later commits are unknown", self.me));
         }
         self.staged = Some((copy, server));
         Ok(notes)
@@ -138,7 +138,7 @@ impl Staging {
             let command = format!("{} || {}", recover::from_dir(&own), recover::from_dir(&wal));
             let (from, to) = ((command, line), (target, order.timeline.max(line + 1)));
             let tell = |_: &Server, stall: Option<String>| {
-                progress(stall.unwrap_or_else(|| "replays WAL: that of the standby".to_owned()));
+                progress(stall.unwrap_or_else(|| "replaying the delayed standby's WAL".to_owned()));
             };
             let Recovered { server, redo, fork, newest } =
                 copy.recover(start, from, to, reach, tell).await?;

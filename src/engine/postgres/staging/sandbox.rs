@@ -92,14 +92,20 @@ impl Kernel {
     /// What settings and checks of paths must do alone on this host.
     pub fn caveat(self) -> Option<String> {
         let lacks = [
-            (!self.limits_files).then_some("from writing elsewhere (Landlock, Linux 5.19)"),
-            (!self.limits_ports).then_some("from connecting to other ports (Landlock, Linux 6.7)"),
-            (!self.has_namespaces && !self.limits_ports).then_some("from the network (unshare)"),
+            (!self.limits_files)
+                .then_some("from writing outside its directory (needs Landlock, Linux 5.19)"),
+            (!self.limits_ports)
+                .then_some("from connecting to other ports (needs Landlock, Linux 6.7)"),
+            (!self.has_namespaces && !self.limits_ports)
+                .then_some("from using the network (needs unshare)"),
         ];
         let lacks: Vec<_> = lacks.into_iter().flatten().collect();
         (!lacks.is_empty()).then(|| {
             let lacks = lacks.join(", nor ");
-            format!("the kernel cannot keep the copy {lacks}: only settings and checks of paths do")
+            format!(
+                "this kernel cannot prevent the restored copy {lacks}: only PostgreSQL settings \
+                 and path checks isolate it"
+            )
         })
     }
 }
@@ -175,7 +181,7 @@ pub(super) fn lock(dir: &Path) -> Result<Vec<PathBuf>, StageError> {
     let map = durable::read(&dir.join("tablespace_map"))?.unwrap_or_default();
     if !map.trim().is_empty() || !durable::names(&dir.join("pg_tblspc"))?.is_empty() {
         return Err(refused(
-            "the copy has tablespaces, whose directories are those of the service",
+            "the copy has tablespaces that point to the live service's directories",
         ));
     }
     let is_data = |name: &String| {
@@ -190,7 +196,7 @@ pub(super) fn lock(dir: &Path) -> Result<Vec<PathBuf>, StageError> {
         top.chain(databases.map(|it| dir.join("base").join(it))).find(|it| it.is_symlink())
     {
         return Err(refused(format!(
-            "{} is a link, so the copy would write elsewhere",
+            "{} is a symbolic link, so the copy would write outside its own directory",
             link.display()
         )));
     }
@@ -201,7 +207,10 @@ pub(super) fn lock(dir: &Path) -> Result<Vec<PathBuf>, StageError> {
     if let Some(other) =
         others.find(|other| other != dir && wal(other).is_some() && wal(other) == wal(dir))
     {
-        return Err(refused(format!("the copy has the WAL directory of {}", other.display())));
+        return Err(refused(format!(
+            "the copy uses the same WAL directory as {}",
+            other.display()
+        )));
     }
     set_tablespace_mode(dir, 0o500)?;
     Ok([dir.to_owned()].into_iter().chain(wal(dir)).collect())

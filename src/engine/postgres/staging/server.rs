@@ -317,9 +317,10 @@ impl Server {
         match self.child.try_wait() {
             Ok(None) => Ok(()),
             _ if self.tail().contains("for Tablespace/CREATE") => Err(refused(
-                "the WAL creates a tablespace, and the copy may not write into its directory",
+                "the WAL creates a tablespace, but the copy is not allowed to write to that \
+                 tablespace's directory",
             )),
-            _ => Err(refused(format!("the staged server has ended: {}", self.errors()))),
+            _ => Err(refused(format!("PostgreSQL exited on the staged copy: {}", self.errors()))),
         }
     }
 
@@ -351,7 +352,7 @@ impl Server {
         }
         let sql = format!("SELECT {condition}, pg_last_wal_replay_lsn()");
         let answer = tokio::time::timeout(QUESTION, self.psql.run("postgres", &sql)).await;
-        answer.map_err(|_| "the server does not answer".to_owned())?.map_err(|it| it.with_causes())
+        answer.map_err(|_| "the server does not respond".to_owned())?.map_err(|it| it.with_causes())
     }
 
     /// Stops it in order.
@@ -360,9 +361,10 @@ impl Server {
         self.signal(Signal::SIGINT);
         match tokio::time::timeout(SILENT_LIMIT, self.child.wait()).await {
             Ok(Ok(status)) if status.success() => Ok(()),
-            _ => {
-                Err(refused(format!("the staged server did not stop in order: {}", self.errors())))
-            }
+            _ => Err(refused(format!(
+                "PostgreSQL did not shut down cleanly on the staged copy: {}",
+                self.errors()
+            ))),
         }
     }
 

@@ -13,7 +13,7 @@ const HERE: &str =
 
 /// What becomes of a subscription when the service returns to earlier data.
 pub(super) const OUTRUN: &str =
-    "will lack the changes that it has confirmed since: copy its tables again";
+    "will be missing the changes that it received after the restored point: copy its tables again";
 
 /// What an upgrade must repeat in the new cluster.
 #[derive(Default)]
@@ -66,8 +66,8 @@ pub(super) async fn read(old: &Psql) -> Result<Carried, StageError> {
     for (_, database) in old.databases().await? {
         for statement in old.run(&database, &enabled).await?.lines() {
             carried.notes.push(format!(
-                "the upgrade disables a subscription, and keeps its position: afterwards run `{statement}` \
-                 in database {database}"
+                "the upgrade disables a subscription but keeps its LSN: afterwards, run \
+                 `{statement}` in database {database}"
             ));
         }
         let script = old.run(&database, &script).await?;
@@ -99,7 +99,7 @@ pub(super) async fn restored(copy: &Psql, is_own: bool) -> Result<Vec<String>, S
         let disable =
             format!("SELECT format('ALTER SUBSCRIPTION %I DISABLE', subname) {HERE} \\gexec\n");
         copy.in_each(&disable).await?;
-        "is disabled, because its slot belongs to the other service"
+        "is disabled, because its replication slot belongs to the original service"
     };
     Ok(names
         .iter()

@@ -303,7 +303,7 @@ impl Tally {
     pub fn summary(&self, title: &str) -> Vec<String> {
         let mut lines = vec![match &self.times {
             Some((first, last)) => format!("{} transactions, from {first} to {last}", self.count),
-            None if self.is_whole => "no transaction".to_owned(),
+            None if self.is_whole => "no transactions".to_owned(),
             None => "not known".to_owned(),
         }];
         lines.extend(self.removed.iter().cloned());
@@ -314,11 +314,10 @@ impl Tally {
         lines.extend(tables.iter().take(MAX_TABLES).map(|(table, counts)| text(table, **counts)));
         let more = tables.len().saturating_sub(MAX_TABLES);
         lines.extend((more > 0).then(|| format!("{more} more tables")));
-        lines.extend(
-            self.is_partial
-                .then(|| "more: a transaction began before the WAL that was read".to_owned()),
-        );
-        lines.extend(self.unread().map(|why| format!("more: {why}")));
+        lines.extend(self.is_partial.then(|| {
+            "this list is incomplete: a transaction started before the WAL that was read".to_owned()
+        }));
+        lines.extend(self.unread().map(|why| format!("this list is incomplete: {why}")));
         lines.into_iter().map(|line| format!("{title}: {line}")).collect()
     }
 }

@@ -90,7 +90,7 @@ impl Recipe {
         for (_, database) in server.psql.databases().await? {
             let entered = server.psql.run(&database, "").await;
             entered
-                .map_err(|why| refused(format!("database {database} cannot be entered: {why}")))?;
+                .map_err(|why| refused(format!("cannot connect to database {database}: {why}")))?;
         }
         for (database, sql) in &self.checks {
             progress(format!("{}: {sql}", Self::CHECKS));
@@ -100,7 +100,7 @@ impl Recipe {
                 .await?;
             if answer != "t" {
                 return Err(refused(format!(
-                    "the check {sql:?} has answered {answer:?}, and not true"
+                    "the check {sql:?} returned {answer:?} instead of true"
                 )));
             }
         }
@@ -116,8 +116,9 @@ impl Recipe {
 
 /// A refusal may advise options of `database restore`, which a drill lacks.
 fn without_choices(error: StageError) -> StageError {
-    const NO_CHOICE: &str = "a drill chooses no history and no backup. After an upgrade, give its host \
-                             both versions of PostgreSQL, or take a backup";
+    const NO_CHOICE: &str = "a drill cannot choose a timeline or a backup. After an upgrade, \
+        install both PostgreSQL versions on the drill's host, or take a new \
+        backup";
     match error {
         StageError::Refused(mut why) if why.iter().any(|line| line.contains(" --")) => {
             // The record of a drill keeps only the beginning.

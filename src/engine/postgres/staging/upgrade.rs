@@ -105,7 +105,7 @@ pub(super) async fn init(
         archive.check(options, new).await?;
     }
     host_files::carry_over(options, new, &options.data_dir).await?.map_err(|why| {
-        refused(format!("PostgreSQL {} refuses this host's settings: {why}", new.version))
+        refused(format!("PostgreSQL {} rejects this host's settings: {why}", new.version))
     })
 }
 
@@ -194,7 +194,7 @@ fn unrestored(log: &str) -> Option<String> {
     let error = error.split_once("ERROR:").map_or(error, |(_, words)| words.trim());
     let place = last("connecting to new database ").map(|it| format!("in database {it}, "));
     Some(format!(
-        "{}the new version refuses {object}: {error}; change it, or drop it",
+        "{}the new PostgreSQL version rejects {object}: {error}; change it, or drop it",
         place.unwrap_or_default()
     ))
 }
@@ -207,7 +207,7 @@ fn refusal(out: &str) -> Option<String> {
     let words: Vec<_> = lines.flat_map(str::split_whitespace).collect();
     let text = words.join(" ");
     let advice = text.split_inclusive(". ").take_while(|it| it.ends_with(". ")).collect::<String>();
-    Some(format!("pg_upgrade refuses: {check}. {advice}").trim_end().to_owned())
+    Some(format!("a pg_upgrade check failed: {check}. {advice}").trim_end().to_owned())
 }
 
 /// Gathers statistics, which `pg_upgrade` carries over only from version 18 on. `is_quick`: clients wait.
@@ -292,7 +292,10 @@ pub(super) async fn lacking(programs: &Programs, extensions: &[String]) -> Vec<S
         extensions.iter().filter(|name| !dir.join(format!("extension/{name}.control")).exists());
     absent
         .map(|name| {
-            format!("PostgreSQL {version} lacks the extension {name} here: install it, or drop it")
+            format!(
+                "the extension {name} is not installed for PostgreSQL {version} on this host: \
+                 install it, or drop it"
+            )
         })
         .collect()
 }

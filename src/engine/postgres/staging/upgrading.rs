@@ -41,7 +41,7 @@ impl Staging {
             // The notes on subscriptions are in the plan, and come again with the real run.
             notes.retain(|note| !note.contains("ALTER SUBSCRIPTION"));
             notes.push(format!(
-                "proof: pg_upgrade has kept the catalogs and {compared} of a trial copy"
+                "proof: in a trial run, pg_upgrade preserved the catalogs and {compared}"
             ));
             notes.extend(upgrade::changed_collations(&self.server()?.psql).await?);
             return Ok(notes);
@@ -59,7 +59,10 @@ impl Staging {
         version: u32,
         progress: Progress<'_>,
     ) -> Result<Vec<String>, StageError> {
-        progress("makes a slot in each database, which waits for open transactions".to_owned());
+        progress(
+            "creating a replication slot in every database, which waits for open transactions"
+                .to_owned(),
+        );
         let primary = self.superuser().await?;
         let follower = Follower::publish(primary.clone(), progress).await?;
         let beyond = logical::position(&primary).await?;
@@ -73,7 +76,7 @@ impl Staging {
         let mut notes = self.convert(version, Settings::from([workers]), progress).await?;
         let (_, server) = self.staged.as_mut().ok_or_else(gone)?;
         follower.subscribe(&server.psql, fork).await?;
-        progress("gathers statistics".to_owned());
+        progress("gathering statistics".to_owned());
         notes.extend(upgrade::analyze(&server.psql, false).await?);
         follower.catch_up(server, progress).await?;
         let copy = server.psql.clone();
@@ -97,7 +100,7 @@ impl Staging {
 
     /// Takes the steps of the pause, while clients go on. Afterwards the copy follows no more.
     async fn rehearse_the_pause(&mut self, progress: Progress<'_>) -> Result<String, StageError> {
-        progress("rehearses the steps of the pause".to_owned());
+        progress("rehearsing the steps that run while writes are paused".to_owned());
         let begun = Instant::now();
         self.is_still_fit().await?;
         let (follower, copy) =
@@ -105,7 +108,7 @@ impl Staging {
         follower.drain(&copy).await?;
         self.admit(None).await?;
         let took = begun.elapsed().as_secs_f64();
-        Ok(format!("the last changes and the check of the catalogs took {took:.1} s"))
+        Ok(format!("applying the last changes and checking the catalogs took {took:.1} s"))
     }
 
     /// Fails before the pause for what would fail within it.
@@ -145,8 +148,9 @@ impl Staging {
         let late = |_| refused(format!("the catalogs were not compared within {COMPARE:?}"));
         timeout(COMPARE, compare).await.map_err(late)??;
         let took = begun.elapsed().as_secs_f64();
-        self.notes =
-            vec![format!("proof: catalogs and sequences were equal in the pause ({took:.1} s)")];
+        self.notes = vec![format!(
+            "proof: catalogs and sequences matched while writes were paused ({took:.1} s)"
+        )];
         Ok(())
     }
 
@@ -157,7 +161,7 @@ impl Staging {
         progress: Progress<'_>,
     ) -> Result<Vec<String>, StageError> {
         let (mut notes, _) = self.upgrade_at_rest(version, Extent::Sequences, progress).await?;
-        notes.push("proof: pg_upgrade has kept the catalogs and the sequences".to_owned());
+        notes.push("proof: pg_upgrade preserved the catalogs and the sequences".to_owned());
         Ok(notes)
     }
 
@@ -185,8 +189,10 @@ impl Staging {
         server.until("NOT pg_is_in_recovery()", progress).await?;
         let dir = &copy.options.data_dir;
         let line = timeline_history::line(dir, pg_wal::newest_timeline(dir, 1)?)?;
-        let fork =
-            line.ancestors.last().ok_or_else(|| refused("the promoted copy has no history"))?;
+        let fork = line
+            .ancestors
+            .last()
+            .ok_or_else(|| refused("the promoted copy has no timeline history"))?;
         // Earlier releases have made tables and a setting that `pg_upgrade` cannot restore.
         server.psql.run("postgres", upgrade::RENUMBER).await?;
         let (_, server) = self.staged.as_ref().ok_or_else(gone)?;
@@ -201,7 +207,7 @@ impl Staging {
         settings: Settings,
         progress: Progress<'_>,
     ) -> Result<Vec<String>, StageError> {
-        progress("runs pg_upgrade on the copy".to_owned());
+        progress("running pg_upgrade on the copy".to_owned());
         let ((copy, server), begun) = (self.staged.take().ok_or_else(gone)?, Instant::now());
         let carried = subscriptions::read(&server.psql).await?;
         let new = self.live.options.programs(version)?;

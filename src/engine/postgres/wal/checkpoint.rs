@@ -44,8 +44,8 @@ pub(crate) async fn write(link: &Link, version: u32) -> Result<(), SqlError> {
         Err(SqlError::Statement { source, .. }) if source.code().is_some_and(refused) => {
             tracing::warn!(
                 %source,
-                "the database role lacks the privilege or function for CHECKPOINT; skipping the \
-                 checkpoint"
+                "the database role cannot run CHECKPOINT (missing privilege or function); \
+                 skipping the checkpoint"
             );
             Ok(())
         }

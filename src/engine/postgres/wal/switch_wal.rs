@@ -44,7 +44,8 @@ pub(crate) async fn leave(
         Err(error) => {
             tracing::info!(
                 %error,
-                "pg_switch_wal failed: the agent begins a base backup of the primary instead, and cancels it"
+                "pg_switch_wal failed; forcing a WAL switch by starting and canceling a base \
+                 backup of the primary"
             );
             within(LIMIT, begin_backup(&mut stream)).await?;
         }
@@ -62,7 +63,7 @@ async fn within<T>(
 
 async fn is_at_fork(stream: &mut Stream, own_end: Option<Lsn>) -> io::Result<bool> {
     if !identify_system::is_primary(stream).await? {
-        return Err(io::Error::other("it is no primary yet"));
+        return Err(io::Error::other("the server is not a primary yet"));
     }
     let theirs = identify_system::identify(stream).await?;
     if own_end.is_some_and(|end| theirs.end >= end) {
@@ -72,7 +73,8 @@ async fn is_at_fork(stream: &mut Stream, own_end: Option<Lsn>) -> io::Result<boo
         Line::parse(theirs.timeline, &identify_system::history(stream, theirs.timeline).await?);
     let Some(parent) = line.ancestors.last() else { return Ok(false) };
     let size = show(stream, "wal_segment_size").await?;
-    let bytes = bytes(&size).ok_or_else(|| io::Error::other(format!("{size:?} is no size")))?;
+    let bytes =
+        bytes(&size).ok_or_else(|| io::Error::other(format!("{size:?} is not a valid size")))?;
     Ok(parent.end.0 / bytes == theirs.end.0 / bytes)
 }
 
@@ -91,7 +93,7 @@ fn bytes(size: &str) -> Option<u64> {
 async fn switch(options: &Options, primary: &Source) -> Result<(), SqlError> {
     let by = Instant::now() + QUESTIONS;
     let link = Link::reach(options, primary, QUESTIONS, by).await?;
-    link.row("begin a new segment", "SELECT pg_switch_wal()::text", by).await.map(drop)
+    link.row("switch to a new WAL segment", "SELECT pg_switch_wal()::text", by).await.map(drop)
 }
 
 /// A base backup begins with a new segment, and needs neither a grant nor a free connection. It is the second

@@ -78,7 +78,7 @@ async fn a_cluster_with_its_configuration_elsewhere_is_adopted_and_what_does_not
     // Each refused by its own reason, with nothing changed.
     put(&config, &format!("{text}\n{own}wal_level = logical\nmax_wal_senders = 33\n"));
     once(&node, &config, "immediate");
-    says(&node, &ask(true), "not stopped in order").await;
+    says(&node, &ask(true), "not shut down cleanly").await;
     once(&node, &config, "fast");
     says(&node, &ask(true), "wal_level is logical").await;
     says(&node, &ask(true), "max_senders = 33").await;
@@ -89,7 +89,7 @@ async fn a_cluster_with_its_configuration_elsewhere_is_adopted_and_what_does_not
     says(&node, &ask(false), "--replace-access").await;
     assert!(config.exists() && !dir.join("regent.conf").exists());
     let refused = node.pg.prepare_start(&StartAs::Standby { upstream: None }).await;
-    assert!(refused.unwrap_err().to_string().contains("not Regent's"));
+    assert!(refused.unwrap_err().to_string().contains("not managed by Regent"));
 
     node.pg.adopt(&ask(true)).await.unwrap();
     says(&node, &ask(true), "already").await;

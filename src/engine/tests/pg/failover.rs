@@ -188,7 +188,7 @@ async fn a_standby_that_another_program_runs_keeps_its_upstream_on_disk() {
     let mut standby = rig.standby("b", &primary).await;
     let detached = StartAs::Standby { upstream: None };
     let refused = standby.pg.prepare_start(&detached).await.unwrap_err().to_string();
-    assert!(refused.contains("may still stream"), "{refused}");
+    assert!(refused.contains("may still be replicating"), "{refused}");
     standby.crash();
     standby.pg.prepare_start(&detached).await.unwrap();
 }

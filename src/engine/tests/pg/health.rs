@@ -29,7 +29,7 @@ async fn each_database_is_checked_as_a_client_meets_it() {
         (library("local"), "ALTER ROLE app RESET ALL".to_owned(), true, "plugins/absent"),
         (collation.to_owned(), "DROP TABLE sorted".to_owned(), false, "collation c has version 1"),
         (extension("plpgsql", "gone"), extension("gone", "plpgsql"), false, "extension gone"),
-        (revoked, locale("C"), true, "lacks the locale \"xx_XX\""),
+        (revoked, locale("C"), true, "missing the locale \"xx_XX\""),
     ] {
         admin.batch_execute(&change).await.unwrap();
         let health = pg.health().await.unwrap();
@@ -62,7 +62,7 @@ async fn each_database_is_checked_as_a_client_meets_it() {
     let passwords = format!("{passwords}*:*:*:app:{}\n", rig.password.reveal());
     fs::write(&primary.options.passfile, passwords).unwrap();
     assert_eq!(fails("SELECT count(*) FROM t", 20_000).await, None);
-    assert!(fails("SELECT false", 20_000).await.unwrap().contains("returns false"));
+    assert!(fails("SELECT false", 20_000).await.unwrap().contains("returned false"));
     assert!(fails("INSERT INTO t VALUES (1)", 20_000).await.unwrap().contains("read-only"));
     assert!(fails("SELECT pg_sleep(600)", 300).await.unwrap().contains("time"));
 }

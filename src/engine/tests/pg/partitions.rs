@@ -121,8 +121,8 @@ async fn a_function_that_needs_a_search_path_is_named_and_the_script_gives_it_on
     for (rest, named) in [
         (", n int CHECK (sound(n) + pinned(n) > 0))", None),
         (", n int, m int GENERATED ALWAYS AS (nested(n)) STORED)", Some("public.calls(integer)")),
-        (", n int, m known[] DEFAULT ARRAY[1])", Some("public.reads(integer) names users")),
-        (", n int); CREATE INDEX ON x (casts(n))", Some("public.casts(integer) names plain")),
+        (", n int, m known[] DEFAULT ARRAY[1])", Some("public.reads(integer) refers to users")),
+        (", n int); CREATE INDEX ON x (casts(n))", Some("public.casts(integer) refers to plain")),
     ] {
         run(&app, &format!("CREATE TABLE x ({key}{rest}")).await;
         let found = report(&rig, &node).await.tables.remove("public.x").unwrap().1;

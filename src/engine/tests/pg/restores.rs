@@ -143,8 +143,11 @@ async fn a_standby_that_has_replayed_no_commit_is_restored_only_to_a_time_after_
 
     let late = restore_from_standby(after_start);
     let plan = staging.check(&late, Some(&source)).await.unwrap();
-    assert!(plan[0].contains("has replayed no commit") && !plan[0].contains("1970"), "{plan:?}");
+    assert!(
+        plan[0].contains("has not replayed any commit") && !plan[0].contains("1970"),
+        "{plan:?}"
+    );
     let (notes, _) = staging.build(&late, Some(&source), &|_| ()).await.unwrap();
-    assert!(notes.iter().any(|note| note.contains("without a commit")), "{notes:?}");
+    assert!(notes.iter().any(|note| note.contains("without replaying a commit")), "{notes:?}");
     staging.tidy().await.unwrap();
 }

@@ -153,7 +153,7 @@ async fn rules_that_the_server_refuses_leave_the_last_valid_ones_in_force() {
     ] {
         let bad = restarted(&node, |it| it.client_hba = ours(&["local all all md5", rule]));
         let found = bad.review(true).await.unwrap().access.join("; ");
-        assert!(found.contains(why) && found.contains("stay in force"), "{rule}: {found}");
+        assert!(found.contains(why) && found.contains("stay in effect"), "{rule}: {found}");
         bad.close_clients(&node.handle(), LONG).await.unwrap();
         assert!(!gets_in(&node, &rig).await);
         bad.open_clients(&[], &node.handle(), LONG).await.unwrap();
