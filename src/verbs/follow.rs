@@ -108,13 +108,13 @@ where
                         return Ok(());
                     }
                 }
-                Ok(None) => break "the node ended the watch".to_owned(),
+                Ok(None) => break "the coordinator ended the watch".to_owned(),
                 Err(status) if status.code() == Code::OutOfRange => {
                     place = Place::default();
                     break status.message().to_owned();
                 }
                 Err(status) if is_final(&status) => {
-                    return Err(crate::connect::from_status(what, "the node", &status));
+                    return Err(crate::connect::from_status(what, "the coordinator", &status));
                 }
                 Err(status) => break status.message().to_owned(),
             }
@@ -122,7 +122,7 @@ where
         if !place.live {
             place = Place::default();
         }
-        tracing::debug!(what, why, "the watch broke; it is opened again");
+        tracing::debug!(what, why, "the watch was interrupted; reconnecting");
         cluster.prefer_next();
         tokio::time::sleep(PAUSE).await;
     }

@@ -7,7 +7,7 @@ use regent_rpc::convert::windows::time_zone;
 use crate::duration;
 use crate::error::{CliError, Outcome};
 
-const FORM: &str = "it does not begin with a date and a time of the form YYYY-MM-DD HH:MM";
+const FORM: &str = "it does not start with a date and a time of the form YYYY-MM-DD HH:MM";
 
 /// Now, in milliseconds since 1970.
 pub fn now_ms() -> u64 {
@@ -21,7 +21,7 @@ pub fn now_ms() -> u64 {
 /// It is none of these.
 pub fn parse(text: &str, zone: Option<&str>, base_ms: u64) -> Outcome<u64> {
     let wrong = |why: String| {
-        CliError::usage(format!("{text:?} is no instant")).because(why).hint(
+        CliError::usage(format!("{text:?} is not a valid time")).because(why).hint(
             "write +2h, 2027-03-06T03:00Z, or '2027-03-06 03:00' with --time-zone Europe/Berlin",
         )
     };
@@ -38,10 +38,13 @@ pub fn parse(text: &str, zone: Option<&str>, base_ms: u64) -> Outcome<u64> {
         let local: DateTime = text.parse().map_err(|_| FORM.to_owned())?;
         // The zone of `05:00[America/New_York]` wins, as an offset does.
         let own = text.strip_suffix(']').and_then(|it| it.split_once('[')).map(|(_, name)| name);
-        let zone = own.or(zone).ok_or("it names no time zone")?;
+        let zone = own.or(zone).ok_or("it does not specify a time zone")?;
         let zone = time_zone(zone).map_err(|invalid| invalid.problem)?;
         let at = zone.to_ambiguous_timestamp(local).unambiguous();
-        at.map_err(|_| "the clocks there skip this time, or show it twice".to_owned())
+        at.map_err(|_| {
+            "this time does not exist or occurs twice in that time zone, because the clocks change"
+                .to_owned()
+        })
     });
     Ok(at.map_err(wrong)?.as_millisecond().try_into().unwrap_or(0))
 }
@@ -72,10 +75,13 @@ fn split_zone(text: &str) -> Option<(DateTime, &str)> {
 fn logged(local: DateTime, name: &str, zone: Option<&str>) -> Result<Timestamp, String> {
     let offset = if matches!(name, "UTC" | "GMT") { "Z" } else { name };
     if offset == "Z" || offset.starts_with(['+', '-']) {
-        return format!("{local}{offset}").parse().map_err(|_| format!("{name} is no offset"));
+        return format!("{local}{offset}")
+            .parse()
+            .map_err(|_| format!("{name} is not a valid UTC offset"));
     }
-    let zone_name =
-        zone.ok_or_else(|| format!("{name} may mean several zones: add --time-zone"))?;
+    let zone_name = zone.ok_or_else(|| {
+        format!("the abbreviation {name} can mean several time zones: add --time-zone")
+    })?;
     let zone = time_zone(zone_name).map_err(|invalid| invalid.problem)?;
     let at = zone.to_ambiguous_timestamp(local);
     let fits = |at: &Timestamp| {
@@ -84,8 +90,12 @@ fn logged(local: DateTime, name: &str, zone: Option<&str>) -> Result<Timestamp, 
     let mut passes = [at.earlier(), at.later()].into_iter().flatten().filter(fits);
     match (passes.next(), passes.next()) {
         (Some(first), second) if second.is_none_or(|second| second == first) => Ok(first),
-        (Some(_), _) => Err("the clocks there show this time twice".to_owned()),
-        (None, _) => Err(format!("the clocks of {zone_name} never show this time as {name}")),
+        (Some(_), _) => {
+            Err("this time occurs twice in that time zone, because the clocks change".to_owned())
+        }
+        (None, _) => {
+            Err(format!("this time does not occur in {zone_name} with the abbreviation {name}"))
+        }
     }
 }
 

@@ -10,7 +10,8 @@ use crate::error::{CliError, Outcome};
 
 /// The feature level of the cluster.
 pub async fn feature_level(cluster: &Cluster) -> Outcome<u32> {
-    let answer = cluster.call("ask for the feature level", method::STATUS, &v1::StatusRequest {});
+    let answer =
+        cluster.call("read the cluster's feature level", method::STATUS, &v1::StatusRequest {});
     Ok(answer.await?.feature_level)
 }
 
@@ -27,8 +28,8 @@ pub async fn needs_level(cluster: &Cluster, what: &str, need: u32) -> Outcome {
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
     Err(CliError::refused(format!("{what} cannot be used yet"))
-        .because(format!("it needs feature level {need}, the cluster is at {level}"))
-        .hint("upgrade all nodes first"))
+        .because(format!("it needs feature level {need}, but the cluster is at {level}"))
+        .hint("upgrade all coordinators first; the feature level is then raised"))
 }
 
 /// The cluster, for a verb of windows or drills.

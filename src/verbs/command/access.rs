@@ -35,22 +35,23 @@ const VERBS: [(Right, &str); 13] = [
 /// The verbs of `bindings`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Limit an identity to services and elections, or replace its binding
+    /// Restrict an identity to certain services and elections, replacing its previous binding
     #[command(after_help = "\
 Examples:
   regent bindings set operator/bob --service orders --tag payments
   regent bindings set 'client/billing-*' --election-prefix billing/
   regent bindings set 'client/*' --nothing
 
-The identity's own binding counts, or else that of the longest pattern. Without either, the identity
-has the rights of its role everywhere.
+A binding limits the rights of a certificate's role to the listed services and elections. Regent
+uses the binding for the exact identity if there is one, and otherwise the longest matching
+pattern. An identity without either has the rights of its role on all services and elections.
 ")]
     Set(Set),
-    /// List the bindings
+    /// List the bindings, which restrict identities to certain services and elections
     List,
-    /// Remove a binding
+    /// Remove a binding, which lifts its restriction
     Remove {
-        /// ROLE/NAME, or the pattern ROLE/PREFIX*
+        /// Identity as ROLE/NAME, or a pattern as ROLE/PREFIX*
         identity: String,
     },
 }
@@ -59,19 +60,19 @@ has the rights of its role everywhere.
 #[derive(Debug, clap::Args)]
 #[command(group(clap::ArgGroup::new("resources").required(true).multiple(true)))]
 pub struct Set {
-    /// ROLE/NAME, or the pattern ROLE/PREFIX*
+    /// Identity as ROLE/NAME, or a pattern as ROLE/PREFIX*
     identity: String,
-    /// Services; a * at the end stands for any rest
+    /// Allow these services; a trailing * is a wildcard
     #[arg(long, value_name = "NAME", value_delimiter = ',', group = "resources")]
     service: Vec<String>,
-    /// Each service with one of these tags
+    /// Allow every service that has one of these tags
     #[arg(long, value_delimiter = ',', group = "resources")]
     tag: Vec<String>,
-    /// Each election whose name begins with one of these; * for all
+    /// Allow every election whose name starts with one of these prefixes; * allows all
     #[arg(long, value_name = "PREFIX", value_delimiter = ',', group = "resources",
           value_parser = clap::builder::NonEmptyStringValueParser::new())]
     election_prefix: Vec<String>,
-    /// No service and no election
+    /// Allow no service and no election
     #[arg(long, group = "resources", conflicts_with_all = ["service", "tag", "election_prefix"])]
     nothing: bool,
 }
@@ -83,16 +84,16 @@ Examples:
   regent can switchover orders
   regent can campaign billing/cron --identity client/billing-1
 
-Exit code 0 means yes, and 1 means no. The answer is about rights: a freeze or the state of the
-service can still refuse the command.
+The exit code is 0 if the identity has the permission, and 1 if not. Only permissions are checked:
+a change freeze or the state of the service can still make the command fail.
 ")]
 pub struct Can {
-    /// A verb such as switchover, apply, approve or campaign, or a right such as operations.run
+    /// Command to check (such as switchover, apply or approve), or a right (such as operations.run)
     verb: String,
-    /// A service, a pair or an election; default: the whole cluster
+    /// Service, pair of sites or election to check; default: the whole cluster
     #[arg(default_value = "", hide_default_value = true)]
     resource: String,
-    /// Ask for this identity instead of your own
+    /// Check the permissions of this identity instead of your own
     #[arg(long, value_name = "ROLE/NAME")]
     identity: Option<String>,
 }
@@ -157,7 +158,9 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
             let stamp = answer.await?.stamp;
             context.out.value(
                 || json!({ "stamp": json::stamp(&stamp), "removed": identity }),
-                || format!("the binding is removed: {identity} has that of a pattern, or no limit"),
+                || format!(
+                    "the binding is removed: {identity} is now unrestricted, unless the binding \
+                     of a pattern matches it"),
             );
             Ok(())
         }
@@ -189,7 +192,7 @@ fn right_of(verb: &str) -> Outcome<Right> {
     let needed = VERBS.iter().find(|(_, verbs)| verbs.split(' ').any(|it| it == verb));
     named.or(needed.map(|(right, _)| *right)).ok_or_else(|| {
         let verbs = VERBS.map(|(_, verbs)| verbs).join(" ").replace(' ', ", ");
-        CliError::usage(format!("{verb:?} is neither a verb nor a right"))
+        CliError::usage(format!("{verb:?} is not a known command or right"))
             .hint(format!("use one of {verbs}"))
     })
 }
@@ -198,8 +201,10 @@ fn right_of(verb: &str) -> Outcome<Right> {
 pub async fn can(context: &Context, args: Can) -> Outcome {
     let right = right_of(&args.verb)?.as_str();
     if args.verb == "evacuate" && !args.resource.is_empty() {
-        return Err(CliError::usage("an evacuation concerns the whole cluster")
-            .hint("leave out the resource"));
+        return Err(CliError::usage(
+            "the permission to evacuate applies to the whole cluster, not to one resource",
+        )
+        .hint("omit the resource argument"));
     }
     let cluster = open(context, "can").await?;
     let request = v1::CanRequest {
@@ -208,7 +213,7 @@ pub async fn can(context: &Context, args: Can) -> Outcome {
         resource: args.resource.clone(),
         identity: args.identity.as_deref().map(short).unwrap_or_default(),
     };
-    let answer = cluster.call("ask for the right", method::CAN, &request);
+    let answer = cluster.call("check the permission", method::CAN, &request);
     let v1::CanResponse { stamp, identity, allowed, why } = answer.await?;
     context.out.value(
         || {
@@ -224,7 +229,9 @@ pub async fn can(context: &Context, args: Can) -> Outcome {
         || format!("{}: {why}", if allowed { "yes" } else { "no" }),
     );
     let refusal = || {
-        CliError::refused(format!("{identity} may not {} {}", args.verb, args.resource).trim_end())
+        CliError::refused(
+            format!("{identity} is not permitted to {} {}", args.verb, args.resource).trim_end(),
+        )
     };
     if allowed { Ok(()) } else { Err(refusal()) }
 }

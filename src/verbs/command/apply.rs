@@ -27,16 +27,16 @@ const MAX_DEPTH: u32 = 16;
 /// Options of `services apply`.
 #[derive(Debug, clap::Args)]
 pub struct Apply {
-    /// The declaration (TOML), or a directory for each *.toml below it; `-` reads stdin
+    /// Declaration file (TOML), or a directory to search for *.toml files; `-` reads stdin
     #[arg(short, long, value_name = "FILE")]
     pub file: PathBuf,
-    /// Say what would change; change nothing
+    /// Show what would change, without changing anything
     #[arg(long)]
     pub dry_run: bool,
-    /// With --dry-run: end with exit code 1 if a declaration would change
+    /// With --dry-run: exit with 1 if a declaration would change
     #[arg(long, requires = "dry_run")]
     pub exit_code: bool,
-    /// Apply it only if the last change was at this revision; 0: only if there is no such service
+    /// Apply only if the service was last changed at this revision; 0: only if it does not exist
     #[arg(long, value_name = "N")]
     pub expect_revision: Option<u64>,
 }
@@ -95,8 +95,11 @@ pub(super) async fn apply(context: &Context, args: Apply) -> Outcome {
     if !args.exit_code || changed.is_empty() {
         return Ok(());
     }
-    let error = CliError::refused(format!("the cluster differs from {}", args.file.display()));
-    let error = error.because(format!("these would change: {}", changed.join(", ")));
+    let error = CliError::refused(format!(
+        "the declarations in the cluster differ from {}",
+        args.file.display()
+    ));
+    let error = error.because(format!("these declarations would change: {}", changed.join(", ")));
     Err(CliError { rule: Some("drift".into()), ..error })
 }
 
@@ -142,9 +145,9 @@ fn read_directory(dir: &Path) -> Outcome<Vec<Declared>> {
             Err(error) => problems.extend([error.what].into_iter().chain(error.causes)),
         }
     }
-    problems.extend(files.is_empty().then(|| "it has no *.toml file".to_owned()));
+    problems.extend(files.is_empty().then(|| "the directory contains no *.toml file".to_owned()));
     if !problems.is_empty() {
-        let error = CliError::usage(format!("nothing of {} was applied", dir.display()));
+        let error = CliError::usage(format!("no declaration in {} was applied", dir.display()));
         return Err(CliError { causes: problems, ..error });
     }
     all.sort_by_key(|declared| matches!(declared, Declared::Pair(_)));
@@ -190,7 +193,7 @@ async fn apply_service(
     }
     if settings.access.as_ref().is_some_and(Vec::is_empty) {
         context.out.note(
-            "warning: `access = []` lets no client in; leave the key out to keep the rules of the hosts",
+            "warning: `access = []` rejects all clients; omit the key to keep each host's own rules",
         );
     }
     if spec.engine == regent_core::spec::Engine::Driver {
@@ -239,14 +242,14 @@ async fn apply_service(
     };
     let mut lines: Vec<_> = differences.iter().map(Difference::line).collect();
     if changed && before.is_some() && lines.is_empty() {
-        lines.push("~ a secret, the partitions or the order of the instances".to_owned());
+        lines.push("~ changed: a secret, the partitions or the order of the instances".to_owned());
     }
     let has_new_settings =
         before.is_none() || differences.iter().any(|it| it.field.starts_with("postgresql"));
     if !settings.is_empty() && has_new_settings && answer.checked_by.is_empty() {
         context.out.note(
-            "warning: no agent of the service is connected, so PostgreSQL did not check the settings; \
-             `regent explain` shows what it refuses later",
+            "warning: no agent of the service is connected, so PostgreSQL did not check the \
+             settings; if it rejects a setting later, `regent explain` will show that",
         );
     }
     context.out.value(
@@ -265,11 +268,11 @@ async fn apply_service(
             let outcome = match (args.dry_run, changed) {
                 (true, true) => format!("{} would change; nothing was changed", spec.name),
                 (true, false) => {
-                    format!("{} is declared so already; nothing would change", spec.name)
+                    format!("{} already matches this declaration; nothing would change", spec.name)
                 }
                 (false, true) => format!("{} is declared at revision {revision}", spec.name),
                 (false, false) => {
-                    format!("{} was declared so already (revision {revision})", spec.name)
+                    format!("{} already matches this declaration (revision {revision})", spec.name)
                 }
             };
             lines.into_iter().chain([outcome]).collect::<Vec<_>>().join("\n")
@@ -281,6 +284,6 @@ async fn apply_service(
 /// The service as it is declared now, if it is.
 async fn present(cluster: &Cluster, name: &str) -> Option<Value> {
     let request = v1::GetServiceRequest { name: name.to_owned(), read: None };
-    let answer = cluster.call("read the present declaration", method::GET_SERVICE, &request);
+    let answer = cluster.call("read the current declaration", method::GET_SERVICE, &request);
     answer.await.ok()?.service.as_ref().map(json::service)
 }

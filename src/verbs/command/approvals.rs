@@ -34,30 +34,32 @@ pub enum VerbOrVote {
 /// The verbs of `approvals`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// List the approval requests of failovers, takeovers, restores and guarded changes
+    /// List the approval requests for failovers, takeovers, restores and configuration changes
     List {
-        /// Only of this service; default: of all
+        /// List only the requests of this service; default: all services
         #[arg(default_value = "", hide_default_value = true)]
         service: String,
-        /// Include the last request of each operation that is answered or over; the audit chain has all
+        /// Also list the last request of operations that are already decided or finished
+        ///
+        /// The audit log has the complete history of requests.
         #[arg(long)]
         all: bool,
         #[command(flatten)]
         read: Read,
     },
-    /// Show a service's approval request: what happened, what is missing, and what each answer does
+    /// Show a service's approval request: the cause, the risks, and the effect of each answer
     Show {
-        /// The service
+        /// Name of the service
         service: String,
     },
     /// Withdraw your own approval, as long as Regent has not acted on it
     Withdraw(VoteArgs),
-    /// Allow a guarded change of a declaration; an operator then applies the same file
+    /// Approve a declaration change that needs approval; an operator then applies the same file
     Allow {
-        /// The declaration; - reads the standard input
+        /// Declaration file to approve; `-` reads stdin
         #[arg(short, long, value_name = "FILE")]
         file: PathBuf,
-        /// Reason, for the audit chain
+        /// Reason for this action, which is recorded in the audit log
         #[arg(long)]
         reason: String,
     },
@@ -68,8 +70,10 @@ pub enum Verb {
 pub struct Approve {
     #[command(flatten)]
     answer: VoteArgs,
-    /// Do not wait for proof that the old primary has stopped. What it still acknowledges is lost.
-    /// Without the policy key approvals.explicit_fence_waiver, some requests imply this flag
+    /// Promote without proof that the old primary has stopped, at the risk of split brain
+    ///
+    /// Any commit that the old primary still acknowledges is lost. Unless the policy sets
+    /// approvals.explicit_fence_waiver, approving some requests implies this flag.
     #[arg(long)]
     unproven_fence: bool,
 }
@@ -83,11 +87,11 @@ Examples:
   regent deny orders 1043 --reason wait
 ")]
 pub struct VoteArgs {
-    /// The service
+    /// Name of the service
     pub service: String,
     /// Number of the approval request, as `regent approvals list` shows it
     pub approval: u64,
-    /// Reason, for the audit chain
+    /// Reason for this action, which is recorded in the audit log
     #[arg(long)]
     pub reason: String,
 }
@@ -114,7 +118,7 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
         || listing(&answer.operations),
     );
     if answer.more {
-        context.out.note("there are more; name a service");
+        context.out.note("the list is incomplete; specify a service to see its approval requests");
     }
     Ok(())
 }
@@ -151,7 +155,7 @@ async fn show(context: &Context, cluster: &Cluster, service: &str) -> Outcome {
     others.retain(|row| !role::is_role_change(row));
     if asked.is_none() && others.is_empty() {
         return Err(CliError::refused(format!("{service} has no open approval request"))
-            .hint("`regent explain` shows what it waits for"));
+            .hint("`regent explain` shows what the service is waiting for"));
     }
     let screens = other_screens(cluster, &others).await?;
     let value = || {
@@ -217,7 +221,7 @@ fn listing(rows: &[v1::Operation]) -> String {
                 question::loss_text(approval.loss.as_ref())
             },
             answer
-                .or((row.over || !row.to.is_empty()).then(|| "no longer asked".to_owned()))
+                .or((row.over || !row.to.is_empty()).then(|| "obsolete".to_owned()))
                 .unwrap_or_else(|| "pending".to_owned()),
         ]);
         texts.pair(&format!("{}:", approval.id), &approval.question);
@@ -253,7 +257,7 @@ async fn answer(context: &Context, args: VoteArgs, granted: bool, unproven_fence
     };
     let approval = args.approval;
     let answered = cluster
-        .call(&format!("answer approval {approval}"), method::ANSWER_APPROVAL, &request)
+        .call(&format!("answer approval request {approval}"), method::ANSWER_APPROVAL, &request)
         .await?;
     answered_so(context, approval, granted, &answered);
     if let Some(asked) = answered.approval.as_ref().filter(|it| promotes(it)) {
@@ -345,7 +349,7 @@ async fn withdraw(context: &Context, cluster: &Cluster, args: VoteArgs) -> Outco
     let VoteArgs { service, approval, reason } = args;
     let request =
         v1::WithdrawApprovalRequest { request: cluster.request(), service, approval, reason };
-    let answered = cluster.call("withdraw the yes", method::WITHDRAW_APPROVAL, &request);
+    let answered = cluster.call("withdraw the approval", method::WITHDRAW_APPROVAL, &request);
     answered_so(context, approval, false, &answered.await?);
     Ok(())
 }
@@ -364,7 +368,7 @@ async fn allow(context: &Context, cluster: &Cluster, file: &Path, reason: String
         || json!({ "weaker": answer.weaker, "question": asked(), "stamp": json::stamp(&answer.stamp) }),
         || {
             format!(
-                "{}: you allow this change of {} for a day",
+                "{}: your approval to change {} is valid for one day",
                 spec.name,
                 answer.weaker.join(", ")
             )
@@ -377,7 +381,7 @@ async fn allow(context: &Context, cluster: &Cluster, file: &Path, reason: String
     };
     if terms.replaces > 0 && terms.votes.len() == 1 {
         context.out.note(&format!(
-            "warning: it replaces approval {}, whose votes no longer count",
+            "warning: this request replaces approval request {}, whose votes no longer count",
             terms.replaces
         ));
     }

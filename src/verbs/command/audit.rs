@@ -24,41 +24,42 @@ use crate::render::{json, progress, text};
 /// The verbs.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Show records
+    /// List the records of the audit log
     #[command(after_help = "\
 Examples:
   regent audit list --last 20
   regent audit list --from 1000 --limit 50 -o json
 ")]
     List(Range),
-    /// Recompute the hash chain of everything, or of an export; name what is missing
+    /// Check the hash chain of the audit log or of an export, and report missing records
     #[command(after_help = "\
 Examples:
   regent audit verify
   regent audit verify --file audit.jsonl
 
-Exit code 1: a record was changed, or is missing on all nodes. If a retention (audit.keep_records) has
-deleted old records, the rest is verified, and the output names its anchor: the number and the hash of
-the last deleted record. With --from, each record from that number on must be there.
+The exit code is 1 if a record was modified, or is missing on all coordinators. If the retention
+limit (audit.keep_records) has deleted old records, the remaining ones are verified, and the
+output shows the anchor: the number and hash of the last deleted record. With --from, every record
+from that number on must exist.
 ")]
     Verify {
-        /// Where to begin; default: the oldest record kept, or the first one of the file
+        /// Record to start at; default: the oldest retained record, or the first one in the file
         #[arg(long, value_name = "NUMBER")]
         from: Option<u64>,
-        /// Export to verify instead, without asking any node
+        /// Verify this exported file instead, without contacting a coordinator
         #[arg(long, value_name = "FILE")]
         file: Option<PathBuf>,
     },
-    /// Write records as JSON lines, oldest first
+    /// Export the audit log as JSON lines, oldest record first
     #[command(after_help = "\
-Example: what is new since yesterday
+Example: export only the records that were added since an earlier export
   regent audit export --from 41822 --file audit.jsonl
 ")]
     Export {
-        /// First number wanted; 0: the oldest kept
+        /// Number of the first record to export; 0: the oldest retained record
         #[arg(long, default_value_t = 0)]
         from: u64,
-        /// Where to; default: stdout
+        /// File to write; default: stdout
         #[arg(long, value_name = "FILE")]
         file: Option<PathBuf>,
     },
@@ -67,13 +68,13 @@ Example: what is new since yesterday
 /// Which records.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Range {
-    /// The newest so many
+    /// Show this many of the newest records
     #[arg(long, default_value_t = 50, conflicts_with = "from")]
     pub last: u64,
-    /// First number wanted
+    /// Show the records starting at this number
     #[arg(long)]
     pub from: Option<u64>,
-    /// At most so many, with --from
+    /// With --from: show at most this many records
     #[arg(long, default_value_t = 0, requires = "from", hide_default_value = true)]
     pub limit: u64,
 }
@@ -170,14 +171,16 @@ async fn export(context: &Context, cluster: &Cluster, from: u64, file: Option<Pa
     let deleted = if from == 0 { gaps.take_deleted(kept_from) } else { None };
     if let Some(last) = deleted {
         let first = last + 1;
-        context.out.note(&format!("the export begins at record {first}: {}", retention(first)));
+        context.out.note(&format!("the export starts at record {first}: {}", retention(first)));
     }
     if let Some((first, _)) = gaps.missing.first() {
         let why = match *first < kept_from {
             true => retention(kept_from),
-            false => "no node that answered has them".to_owned(),
+            false => "none of the reachable coordinators has them".to_owned(),
         };
-        context.out.note(&format!("warning: the export lacks {}: {why}", named(&gaps.missing)));
+        context
+            .out
+            .note(&format!("warning: the export is missing {}: {why}", named(&gaps.missing)));
     }
     if let Some(path) = &file {
         let result = || {
@@ -199,7 +202,7 @@ async fn kept_from(cluster: &Cluster, missing: &[(u64, u64)]) -> u64 {
 }
 
 fn retention(kept_from: u64) -> String {
-    format!("a retention (audit.keep_records) has deleted the records before {kept_from}")
+    format!("the retention limit (audit.keep_records) has deleted the records before {kept_from}")
 }
 
 /// The numbers that an export has passed over.
@@ -276,15 +279,16 @@ fn verify_file(context: &Context, path: &Path, from: Option<u64>) -> Outcome {
             continue;
         }
         let record = exported(line).ok_or_else(|| {
-            CliError::usage(format!("line {} of {} is no audit record", at + 1, path.display()))
-                .hint("verify a file that `regent audit export` made")
+            CliError::usage(format!("line {} of {} is not an audit record", at + 1, path.display()))
+                .hint("specify a file that was written by `regent audit export`")
         })?;
         chain.add(record)?;
     }
     if chain.walk.anchor().is_none() {
-        return Err(CliError::refused(format!("{} has no audit record", path.display())).hint(
-            "an export that fails leaves an empty file: export again, and check the exit code",
-        ));
+        return Err(CliError::refused(format!("{} contains no audit record", path.display()))
+            .hint(
+                "a failed export can leave an empty file: export again, and check the exit code",
+            ));
     }
     chain.must_be_whole()?;
     chain.report(context);
@@ -293,7 +297,8 @@ fn verify_file(context: &Context, path: &Path, from: Option<u64>) -> Outcome {
 
 /// A record that a node has sent.
 pub fn record_in(record: v1::AuditRecord) -> Outcome<AuditRecord> {
-    audit::record_in(record).or_internal(|| "the node sent a malformed audit record".to_owned())
+    audit::record_in(record)
+        .or_internal(|| "the coordinator sent a malformed audit record".to_owned())
 }
 
 /// Reads a line that [`json::audit`] wrote.
@@ -336,9 +341,9 @@ impl Chain {
 
     fn add(&mut self, record: AuditRecord) -> Outcome {
         self.walk.add(&record).map_err(|fault| {
-            CliError::refused("the audit chain does not verify")
-                .caused_by(fault)
-                .hint("compare with the other nodes (--endpoints) and with an earlier export")
+            CliError::refused("the hash chain of the audit log is broken").caused_by(fault).hint(
+                "compare with the other coordinators (--endpoints) and with an earlier export",
+            )
         })?;
         if record.number == self.watched {
             self.watched_hash = Some(record.hash);
@@ -348,35 +353,38 @@ impl Chain {
 
     fn must_reach(&self, number: u64, hash: &[u8]) -> Outcome {
         if self.walk.end().number < number {
-            return Err(CliError::refused("the audit chain is incomplete").because(format!(
-                "record {} is the newest that came, but the head is {number}",
+            return Err(CliError::refused("the audit log is incomplete").because(format!(
+                "the last record received is {}, but the log should end at record {number} or \
+                 later",
                 self.walk.end().number
             )));
         }
         match self.watched_hash {
-            Some(seen) if seen[..] != *hash => {
-                Err(CliError::refused("the audit chain does not verify").because(format!(
-                    "record {number} has hash {}, but the head names {}",
-                    text::hex(&seen),
-                    text::hex(hash)
-                )))
-            }
+            Some(seen) if seen[..] != *hash => Err(CliError::refused(
+                "the hash chain of the audit log is broken",
+            )
+            .because(format!(
+                "record {number} has hash {}, but the coordinator reported {} for it",
+                text::hex(&seen),
+                text::hex(hash)
+            ))),
             _ => Ok(()),
         }
     }
 
     fn must_be_whole(&self) -> Outcome {
         let Some((first, _)) = self.walk.missing().first() else { return Ok(()) };
-        let error = CliError::refused("the audit chain is incomplete")
+        let error = CliError::refused("the audit log is incomplete")
             .because(format!("missing: {}", named(self.walk.missing())));
         if *first < self.kept_from {
             return Err(error.because(retention(self.kept_from)).hint(
-                "verify the rest without --from, or ask a node that keeps more (--endpoints)",
+                "omit --from to verify the remaining records, or use --endpoints to query a \
+                 coordinator that retains more",
             ));
         }
         Err(error.hint(
-            "no node that could be asked has them; look for them in earlier exports, and verify the \
-             rest with --from",
+            "none of the reachable coordinators has these records; look for them in earlier \
+             exports, and verify the rest with --from",
         ))
     }
 
@@ -394,7 +402,9 @@ impl Chain {
             },
             || {
                 let lines = [
-                    Some(format!("the chain verifies: {count} records, {first} to {last}")),
+                    Some(format!(
+                        "the audit log's hash chain verifies: {count} records, {first} to {last}"
+                    )),
                     (self.kept_from > 1).then(|| retention(first)),
                     anchor
                         .as_ref()

@@ -54,11 +54,11 @@ impl Loaded {
     pub fn risk(&self) -> Option<String> {
         let parts = [
             ("have not loaded bundle.crt", &self.lacking),
-            ("do not say which bundle they have", &self.unknown),
+            ("have not reported which CA bundle they use", &self.unknown),
         ];
         let parts = parts.iter().filter(|(_, names)| !names.is_empty());
         let parts = Vec::from_iter(
-            parts.map(|(what, names)| format!("these {what}: {}", names.join(", "))),
+            parts.map(|(what, names)| format!("these processes {what}: {}", names.join(", "))),
         );
         (!parts.is_empty()).then(|| parts.join("; "))
     }

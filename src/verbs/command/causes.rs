@@ -35,7 +35,8 @@ impl Causes {
         }
         let request = ListHealthRequest { service: service.to_owned(), after: String::new() };
         // This is only for people who watch, so a failed call is no error.
-        let answer = cluster.call("ask for problems", method::LIST_HEALTH, &request).await;
+        let answer =
+            cluster.call("list the problems of the service", method::LIST_HEALTH, &request).await;
         let own = answer.into_iter().flat_map(|it| it.services).filter(|it| it.service == service);
         for what in own.flat_map(|it| it.problems).filter_map(|problem| problem.what) {
             // A text may have a figure that changes with each look.

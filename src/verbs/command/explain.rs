@@ -25,7 +25,7 @@ Examples:
   regent explain orders -o json | jq .report
 ")]
 pub struct Args {
-    /// The service
+    /// Name of the service
     pub service: String,
 }
 
@@ -71,7 +71,7 @@ fn summary(mut it: v1::ServiceHealth) -> String {
 fn as_text(service: &str, answer: &v1::ExplainResponse) -> String {
     let mut parts = Vec::from_iter(answer.health.clone().map(summary));
     match &answer.role {
-        None => parts.push(format!("{service}: no agent of it was ever started\n")),
+        None => parts.push(format!("{service}: no agent of this service has been started yet\n")),
         Some(found) => {
             parts.push(role::roles(std::slice::from_ref(found)).to_string());
             if let Some(fence) = &found.fence {
@@ -94,7 +94,7 @@ fn as_text(service: &str, answer: &v1::ExplainResponse) -> String {
         parts.push("The leader has made no decision about this service.\n".to_owned());
     } else {
         let line = |it: &v1::ReportLine| {
-            let did = if it.acted { "acted at" } else { "says since" };
+            let did = if it.acted { "acted at" } else { "has reported since" };
             format!("The leader {did} {}: {}\n", text::second(it.at_ms), it.text)
         };
         parts.push(answer.report.iter().map(line).collect());

@@ -21,13 +21,13 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// The options that both verbs have.
 #[derive(Debug, clap::Args)]
 pub struct Follow {
-    /// Show what would happen, and change nothing; exit code 1 if the goal would be missed
+    /// Only show what would happen; exit with 1 if the primary would not change as requested
     #[arg(long, conflicts_with = "wait")]
     pub dry_run: bool,
-    /// Wait until a test commit has succeeded on the new primary; exit code 1 if the goal is missed
+    /// Wait for a test commit on the new primary; exit with 1 if it did not change as requested
     #[arg(long)]
     pub wait: bool,
-    /// Stop waiting after this time, with exit code 1. The operation goes on
+    /// With --wait: stop waiting after this time, and exit with 1. The operation continues
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = duration::parse)]
     #[arg(requires = "wait")]
     pub within: Duration,
@@ -36,7 +36,8 @@ pub struct Follow {
 /// Shows the forecast of a role change.
 pub async fn preview(context: &Context, cluster: &Cluster, change: Change) -> Outcome {
     let request = v1::PreviewRoleChangeRequest { change: Some(change) };
-    let answer = cluster.call("try the role change", method::PREVIEW_ROLE_CHANGE, &request);
+    let answer =
+        cluster.call("preview the change of primary", method::PREVIEW_ROLE_CHANGE, &request);
     let v1::PreviewRoleChangeResponse { forecast, missed, .. } = answer.await?;
     let forecast = forecast.unwrap_or_default();
     // A request that the log refuses has no plan, and stops no writes.
@@ -50,7 +51,8 @@ pub async fn preview(context: &Context, cluster: &Cluster, change: Change) -> Ou
         context.out.note("nothing was changed");
         return Ok(());
     }
-    Err(CliError::refused("the goal would be missed; nothing was changed").because(missed))
+    Err(CliError::refused("the operation would not have the requested result; nothing was changed")
+        .because(missed))
 }
 
 /// Why an operation will not reach its goal. A node of an earlier release names no miss.
@@ -61,7 +63,8 @@ fn miss(row: &v1::Operation) -> Option<String> {
     } else if row.to.is_empty() {
         row.over.then(|| "the operation was aborted, and no instance was promoted".to_owned())
     } else {
-        is_other.then(|| format!("the role went to {}", row.to))
+        is_other
+            .then(|| format!("the primary is now {}, which is not the requested result", row.to))
     }
 }
 
@@ -125,8 +128,11 @@ pub async fn wait(
                 let is_closed = primary == NewPrimary::Closed;
                 let has_missed = miss(&row).is_some() && (row.over || !is_closed);
                 if primary == NewPrimary::Commits || has_missed || row.over && is_closed {
-                    let has_lost = || is_closed.then(|| format!("{} takes no writes", row.to));
-                    break miss(&row).or_else(has_lost).map(|why| ("has missed its goal", why));
+                    let has_lost =
+                        || is_closed.then(|| format!("{} does not accept writes", row.to));
+                    break miss(&row)
+                        .or_else(has_lost)
+                        .map(|why| ("did not have the requested result", why));
                 }
             }
             // The nodes may elect a leader meanwhile.
@@ -137,9 +143,9 @@ pub async fn wait(
             let why = match (primary, row.phase.as_str()) {
                 (NewPrimary::Untested(why), _) => format!("{} is the primary, but {why}", row.to),
                 (_, "") => "no coordinator has answered".to_owned(),
-                (_, phase) => format!("its phase is {phase}"),
+                (_, phase) => format!("it is still in the phase {phase}"),
             };
-            break Some(("has not ended within the time of --within, and continues", why));
+            break Some(("did not finish before the --within timeout, and is still running", why));
         }
         causes.tell(context, cluster, service).await;
         tokio::time::sleep(LOOK_EVERY).await;

@@ -33,22 +33,23 @@ const MAX_ANSWER: u64 = 4_096;
 /// Options of `haproxy-sync`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-HAProxy must run what `regent routes export --format haproxy --socket PATH` prints, or name its
-write section <service>-write and its servers as the instances are named.
+Run HAProxy with the configuration that `regent routes export --format haproxy --socket PATH`
+prints. In a configuration of your own, name the backend for writes <service>-write, and give its
+servers the names of the instances.
 
 Examples:
   regent haproxy-sync orders --socket /run/haproxy/admin.sock
 ")]
 pub struct Args {
-    /// The service
+    /// Name of the service
     pub service: String,
-    /// HAProxy's stats socket, with level admin
+    /// Path of HAProxy's stats socket, which must be configured with `level admin`
     #[arg(long, value_name = "PATH")]
     pub socket: PathBuf,
-    /// HAProxy's section for writes; default: the name of the service and `-write`
+    /// Name of the HAProxy backend for writes; default: SERVICE-write
     #[arg(long, value_name = "NAME")]
     pub backend: Option<String>,
-    /// Name of this process in `regent routes`; default: this verb, its process id and its host
+    /// Name under which `regent routes` lists this process; default: haproxy-sync-PID@HOST
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
 }
@@ -77,7 +78,9 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
                 Ok((_, routes)) => waits = Some(routes),
                 // This process goes on without the nodes, as HAProxy does.
                 Err(error) if error.kind == Kind::Unreachable => {
-                    tracing::warn!(%error, "no node answers");
+                    tracing::warn!(%error,
+                        "no coordinator is reachable; HAProxy relies on its own health checks \
+                         meanwhile");
                     continue;
                 }
                 Err(error) => return Err(error),
@@ -93,7 +96,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         }
         if let Err(why) = commands.push(&args.socket).await {
             // HAProxy's own checks decide meanwhile.
-            tracing::warn!(why, "HAProxy was not told");
+            tracing::warn!(why, "could not send the new routes to HAProxy; retrying");
             waits = Some(routes);
             continue;
         }
@@ -116,8 +119,8 @@ fn told(context: &Context, routes: &v1::Routes) {
     context.out.value(
         || json!({ "epoch": epoch, "primary": primary }),
         || match primary {
-            Some(primary) => format!("epoch {epoch}: {primary} takes writes"),
-            None => format!("epoch {epoch}: no instance takes writes: {}", routes.closed),
+            Some(primary) => format!("epoch {epoch}: {primary} accepts writes"),
+            None => format!("epoch {epoch}: no instance accepts writes: {}", routes.closed),
         },
     );
 }

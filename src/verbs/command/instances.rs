@@ -31,7 +31,8 @@ pub enum Verb {
 Examples:
   regent instances add orders pg4 --address db4:5432 --region eu --zone c
 
-Then start its agent with an empty data directory: it takes a clone.
+Afterwards, start the agent of the new instance with an empty data directory. The agent then
+clones the database.
 ")]
     Add(Add),
     /// Remove an instance from a service
@@ -39,39 +40,39 @@ Then start its agent with an empty data directory: it takes a clone.
 Examples:
   regent instances remove orders pg4 --yes
 
-Stop its agent and its PostgreSQL afterwards: nothing else does that.
+Afterwards, stop the agent and the PostgreSQL server of the instance. Regent does not stop them.
 ")]
     Remove {
-        /// The service
+        /// Name of the service
         service: String,
-        /// The instance
+        /// Name of the instance
         instance: String,
         /// Confirm the removal
         #[arg(long)]
         yes: bool,
     },
-    /// Put a new host in the place of one that is lost for good
+    /// Replace the host of an instance after that host is permanently lost
     #[command(after_help = "\
 Examples:
   regent instances replace orders pg2 --reason 'disk burnt' --yes
   regent instances replace orders pg2 --address db9:5432 --reason 'host gone' --yes
 
-Make sure first that the old host can never come back. Then start an agent on the new host, with the same
-configuration and without any data: it takes a clone. Until that clone streams, the primary may be the
-only instance that has all data.
+First make sure that the old host can never come back. After this command, start an agent on the
+new host, with the same configuration and without any data. The agent then clones the database.
+Until the new standby streams, the primary may be the only instance that has all the data.
 ")]
     Replace {
-        /// The service
+        /// Name of the service
         service: String,
         /// The instance whose host is lost
         instance: String,
-        /// Address of the new host, as host:port; default: the old one
+        /// Address of PostgreSQL on the new host; default: the previous address
         #[arg(long, value_name = "HOST:PORT")]
         address: Option<String>,
-        /// How you know that the old host is lost, for the audit chain
+        /// How you know that the old host is lost; recorded in the audit log
         #[arg(long)]
         reason: String,
-        /// Confirm that the old host never comes back
+        /// Confirm that the old host will never come back
         #[arg(long)]
         yes: bool,
     },
@@ -80,23 +81,23 @@ only instance that has all data.
 /// Options of `add`.
 #[derive(Debug, clap::Args)]
 pub struct Add {
-    /// The service
+    /// Name of the service
     pub service: String,
     /// Name of the new instance
     pub instance: String,
-    /// Where clients and other instances reach its PostgreSQL
+    /// Address at which clients and other instances connect to this PostgreSQL server
     #[arg(long, value_name = "HOST:PORT")]
     pub address: String,
-    /// Its region
+    /// Region in which the instance runs
     #[arg(long, default_value = "", hide_default_value = true)]
     pub region: String,
-    /// Its zone
+    /// Zone in which the instance runs
     #[arg(long, default_value = "", hide_default_value = true)]
     pub zone: String,
-    /// Its host
+    /// Name of the host on which the instance runs
     #[arg(long, default_value = "", hide_default_value = true)]
     pub host: String,
-    /// A higher one is preferred as primary; 0: never promoted
+    /// Failover priority: higher values are preferred as primary, and 0 is never promoted
     #[arg(long, default_value_t = 100)]
     pub priority: u32,
 }
@@ -107,14 +108,20 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
         Verb::Add(args) => add(context, args).await,
         Verb::Remove { instance, yes: false, .. } => {
             Err(CliError::usage(format!("{instance} was not removed"))
-                .because("Regent keeps no copy there any more")
-                .hint("add --yes if you mean it"))
+                .because(
+                    "the removal needs confirmation, because Regent will no longer maintain this \
+                     copy of the data",
+                )
+                .hint("add --yes to confirm"))
         }
         Verb::Remove { service, instance, .. } => remove(context, &service, &instance).await,
         Verb::Replace { instance, yes: false, .. } => {
             Err(CliError::usage(format!("{instance} was not replaced"))
-                .because("if its old host comes back, commits that clients saw may be lost")
-                .hint("make sure that it cannot, and add --yes"))
+                .because(
+                    "the replacement needs confirmation, because acknowledged commits may be lost \
+                     if the old host comes back",
+                )
+                .hint("make sure that the old host can never come back, and add --yes"))
         }
         Verb::Replace { service, instance, address, reason, .. } => {
             replace(context, &service, &instance, address, reason).await
@@ -123,7 +130,7 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
 }
 
 fn parse(instance: &str) -> Outcome<InstanceName> {
-    instance.parse().or_usage(|| format!("{instance:?} cannot name an instance"))
+    instance.parse().or_usage(|| format!("{instance:?} is not a valid instance name"))
 }
 
 async fn add(context: &Context, args: Add) -> Outcome {
@@ -170,7 +177,7 @@ async fn remove(context: &Context, service: &str, instance: &str) -> Outcome {
     let mut settings = before.settings.clone();
     settings.instances.entry(name.clone()).or_default().never_sync = true;
     apply(&cluster, &what, &before.spec, Some(&settings), before.revision, false).await?;
-    context.out.note(&format!("{instance} leaves the sync set"));
+    context.out.note(&format!("removing {instance} from the synchronous standbys first"));
     let deadline = Instant::now() + LEAVES_WITHIN;
     while is_counted(&done) && Instant::now() < deadline {
         tokio::time::sleep(LOOK_AGAIN).await;
@@ -179,7 +186,7 @@ async fn remove(context: &Context, service: &str, instance: &str) -> Outcome {
     if done.is_err() {
         let now = read(&cluster, service).await?;
         if now.settings == settings {
-            let undo = format!("take never_sync of {instance} back");
+            let undo = format!("reset never_sync of {instance}");
             apply(&cluster, &undo, &now.spec, Some(&before.settings), now.revision, false).await?;
         }
     }
@@ -215,7 +222,9 @@ async fn replace(
         reason,
     };
     let answer = cluster.call(&what, method::REPLACE_INSTANCE, &request).await?;
-    let done = format!("start the agent of {instance} on its new host, without any data there");
+    let done = format!(
+        "start the agent of {instance} on its new host, which must not contain any data yet"
+    );
     if let Some(address) = address {
         let change = |spec: &mut ServiceSpec| spec.instances[at].address = address;
         return edit(context, service, &what, change, done).await;

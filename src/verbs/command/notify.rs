@@ -16,18 +16,18 @@ use crate::render::table::Table;
 
 /// A node sends two messages, and waits up to 15 s for each.
 const TEST_WITHIN: Duration = Duration::from_secs(35);
-const ADD_ONE: &str =
-    "add [[notify.receivers]] to the file of each node, and restart the nodes one by one";
+const ADD_ONE: &str = "add [[notify.receivers]] to the configuration file of every coordinator, \
+    and restart the coordinators one at a time";
 
 /// The verbs of `notify`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Send a test alert and its resolution from each node, because each node can become the leader
+    /// Send a test alert and its resolution from every coordinator, since any can become the leader
     Test {
         /// Test only this receiver
         receiver: Option<String>,
     },
-    /// Show the open alerts, and the notifications that wait for each receiver
+    /// Show the open alerts, and the undelivered notifications of each receiver
     Status,
 }
 
@@ -42,15 +42,16 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
 
 async fn test(context: &Context, cluster: &Cluster, receiver: Option<String>) -> Outcome {
     let members =
-        cluster.call("cannot list the nodes", method::STATUS, &v1::StatusRequest {}).await?.members;
-    context.out.note("Each node sends a test alert. A receiver has 15 s to answer.");
+        cluster.call("list the coordinators", method::STATUS, &v1::StatusRequest {}).await?.members;
+    context.out.note("Every coordinator sends a test alert. A receiver has 15 s to answer.");
     let wanted = receiver.as_deref().unwrap_or_default();
     let tests = Vec::from_iter(members.iter().map(|it| test_node(cluster, &it.address, wanted)));
     let answers = join_all(tests).await;
     let names: BTreeSet<_> = answers.iter().flatten().flat_map(BTreeMap::keys).cloned().collect();
     if names.is_empty() {
         let what = receiver.map_or("a receiver".to_owned(), |it| format!("the receiver {it}"));
-        let none = CliError::refused(format!("no node has {what}")).hint(ADD_ONE);
+        let none =
+            CliError::refused(format!("no coordinator is configured with {what}")).hint(ADD_ONE);
         return Err(answers.into_iter().find_map(Result::err).unwrap_or(none));
     }
     let (mut rows, mut lines, mut failed_count) = (Vec::new(), Vec::new(), 0);
@@ -58,13 +59,15 @@ async fn test(context: &Context, cluster: &Cluster, receiver: Option<String>) ->
         for (member, answer) in members.iter().zip(&answers) {
             let problem = match answer.as_ref().map(|it| it.get(name)) {
                 Ok(Some(problem)) => problem.clone(),
-                Ok(None) => "the node's file lacks this receiver".to_owned(),
+                Ok(None) => {
+                    "this receiver is missing from the coordinator's configuration file".to_owned()
+                }
                 Err(error) => super::status::screen::one_line(error),
             };
             let (node, is_ok) = (member.id, problem.is_empty());
             failed_count += usize::from(!is_ok);
             let word = if is_ok { "accepted" } else { "FAILED: " };
-            lines.push(format!("{name}, from node {node}: {word}{problem}"));
+            lines.push(format!("{name}, from coordinator {node}: {word}{problem}"));
             rows.push(
                 json!({ "receiver": name, "node": node, "accepted": is_ok, "problem": problem }),
             );
@@ -73,8 +76,10 @@ async fn test(context: &Context, cluster: &Cluster, receiver: Option<String>) ->
     context.out.screen(|| json!({ "tests": rows }), || lines.join("\n"));
     match failed_count {
         0 => Ok(()),
-        _ => Err(CliError::refused(format!("{failed_count} of {} tests failed", rows.len()))
-            .hint("while such a node is the leader, the notifications for that receiver wait")),
+        _ => Err(CliError::refused(format!("{failed_count} of {} tests failed", rows.len())).hint(
+            "while a coordinator that failed the test is the leader, notifications to that \
+             receiver are delayed",
+        )),
     }
 }
 
@@ -86,15 +91,12 @@ async fn test_node(
     let (endpoint, channel) = cluster.node_at(address)?;
     let request = v1::TestReceiversRequest { receiver: receiver.to_owned() };
     let answer = method::TEST_RECEIVERS.call_within(channel, &request, Some(TEST_WITHIN)).await;
-    Ok(answer
-        .map_err(|it| from_status("cannot run the test", &endpoint, &it))?
-        .into_inner()
-        .problems)
+    Ok(answer.map_err(|it| from_status("run the test", &endpoint, &it))?.into_inner().problems)
 }
 
 /// The open alerts and the receivers.
 pub async fn fetch(cluster: &Cluster) -> Outcome<v1::ListAlertsResponse> {
-    cluster.call("cannot list the alerts", method::LIST_ALERTS, &v1::ListAlertsRequest {}).await
+    cluster.call("list the alerts", method::LIST_ALERTS, &v1::ListAlertsRequest {}).await
 }
 
 async fn status(context: &Context, cluster: &Cluster) -> Outcome {
@@ -120,7 +122,9 @@ pub fn as_json(found: &v1::ListAlertsResponse) -> serde_json::Value {
 
 fn as_text(found: &v1::ListAlertsResponse) -> String {
     if found.receivers.is_empty() {
-        return format!("There is no receiver, so Regent raises no alerts.\nNext: {ADD_ONE}");
+        return format!(
+            "No notification receiver is configured, so Regent raises no alerts.\nNext: {ADD_ONE}"
+        );
     }
     let ago = |at_ms: u64| {
         format!("{} ago", health::span(crate::instant::now_ms().saturating_sub(at_ms)))

@@ -25,10 +25,11 @@ const SILENT_MS: u64 = 3_000;
 
 /// Options of `pause` and `resume`.
 #[derive(Debug, clap::Args)]
+#[command(after_help = super::windows::COMPARISON)]
 pub struct Args {
-    /// The service
+    /// Name of the service
     pub service: String,
-    /// Reason, for the audit chain
+    /// Reason for this action, which is recorded in the audit log
     #[arg(long)]
     pub reason: String,
 }
@@ -93,29 +94,38 @@ impl Fencer {
             Self::NoPrimary | Self::Disarmed => return None,
             Self::KeepsDeadline { key, is_degraded } => {
                 let others = match is_degraded {
-                    true => "Its commits wait for no standby, so it needs the coordinators too",
+                    true => {
+                        "Keep the coordinators running too, because this primary has no \
+                         synchronous standby"
+                    }
                     false => "You can stop the coordinators and the other agents",
                 };
                 return Some(format!(
-                    "Because of policy.{key}, the fencer of primary {primary} keeps its deadline. It kills \
-                     the server within seconds if you stop that agent, so switch over first. {others}"
+                    "Because of policy.{key}, the pause does not disarm the fencer of primary \
+                     {primary}. If you stop that agent, the fencer kills the server within \
+                     seconds, so switch over first. {others}"
                 ));
             }
             Self::OlderRelease(Mode::Lease) => {
                 return Some(format!(
-                    "The agent of primary {primary} has received the pause. It or the leader is of an older \
-                     release, so `regent resume` may restart the primary after a long stop of its agent"
+                    "The agent of primary {primary} has received the pause. That agent or the \
+                     leading coordinator runs an older release, so `regent resume` may restart the \
+                     primary if the agent was stopped for a long time"
                 ));
             }
             Self::OlderRelease(Mode::Quorum) => {
-                format!("The agent of primary {primary} or the leader is of an older release")
+                format!(
+                    "The agent of primary {primary} or the leading coordinator runs an older \
+                     release"
+                )
             }
             Self::Pending => format!("The agent of primary {primary} has not confirmed the pause"),
-            Self::AgentSilent => format!("The agent of primary {primary} does not report"),
+            Self::AgentSilent => format!("The agent of primary {primary} is not reporting"),
             Self::Unknown(why) => format!("The state of the primary is unknown: {why}"),
         };
         Some(format!(
-            "{cause}. Its fencer may still kill the server when the agent or the coordinators are down"
+            "{cause}. The primary's fencer may still kill the server if the agent or the \
+             coordinators are down"
         ))
     }
 }
@@ -146,7 +156,8 @@ async fn explain(cluster: &Cluster, service: &str) -> Outcome<v1::ExplainRespons
 async fn await_fencer(cluster: &Cluster, service: &str) -> Result<(Fencer, String), String> {
     let request = v1::GetServiceRequest { name: service.to_owned(), read: None };
     let found = cluster.call("read the policy", method::GET_SERVICE, &request).await;
-    let row = found.map_err(|error| error.to_string())?.service.ok_or("the service is gone")?;
+    let row =
+        found.map_err(|error| error.to_string())?.service.ok_or("the service no longer exists")?;
     let policy = service_in(row).map_err(|error| error.to_string())?.spec.policy;
     let end = Instant::now() + DISARMED_WITHIN;
     loop {
@@ -192,7 +203,7 @@ pub async fn resume(context: &Context, Args { service, reason }: Args) -> Outcom
     let stamp = cluster.call(&format!("resume {service:?}"), method::RESUME, &request).await?.stamp;
     context.out.value(
         || json!({ "service": service, "paused": false, "stamp": json::stamp(&stamp) }),
-        || format!("{service} is watched over again"),
+        || format!("{service} is resumed: automatic failover is enabled again"),
     );
     warn_if_unstoppable(context, &cluster, &service).await;
     Ok(())
@@ -217,7 +228,10 @@ fn unstoppable(answer: &v1::ExplainResponse) -> Option<String> {
     let (cause, until) = match last_renewal(answer)?.pause {
         0 if is_in_grace => ("was stopped", "its grace period of 30 s ends"),
         0 => return None,
-        _ => ("does not report, and a pause has disarmed its fencer", "you stop it"),
+        _ => (
+            "is not reporting, and a pause has disarmed the fencer that would stop the server",
+            "you stop that server",
+        ),
     };
     Some(format!(
         "The agent of primary {primary} {cause}. A switchover needs that agent. After a failover the old \

@@ -21,76 +21,78 @@ use crate::render::text;
 
 const BUNDLE: &str = "bundle.crt";
 const COPY_FIRST: &str =
-    "copy bundle.crt to their hosts; a process reads its files again within seconds";
+    "copy bundle.crt to the hosts of these processes; they reload it automatically within seconds";
 
 /// The verbs.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Make an authority
+    /// Create a certificate authority (CA)
     #[command(after_help = "\
-Example: everything for three nodes and yourself
+Example: create a CA, and certificates for three coordinators and one administrator
   regent pki init --dir pki --trust-domain example.org
   regent pki issue --dir pki node 1
   regent pki issue --dir pki node 2
   regent pki issue --dir pki node 3
   regent pki issue --dir pki admin alice
 
-A process needs its pair of files and bundle.crt; ca.key must never leave the directory.
+Every process needs its certificate, its private key and bundle.crt. Never copy ca.key out of the
+CA directory.
 ")]
     Init {
-        /// Directory of the authority
+        /// Directory of the certificate authority
         #[arg(long, value_name = "DIR")]
         dir: PathBuf,
-        /// How many days it is valid
+        /// Validity period of the CA, in days
         #[arg(long, default_value_t = pki::CA_DAYS)]
         days: u32,
-        /// Replace the authority; every certificate it signed becomes worthless
+        /// Replace an existing CA, which invalidates every certificate that it signed
         #[arg(long = "overwrite", alias = "force")]
         force: bool,
     },
     /// Issue a certificate
     #[command(after_help = "\
-Roles: node, agent, router, client, observer, operator, approver, auditor, admin.
-A node's name is its id; an agent's is <service>/<instance>.
+Roles: `node` (a coordinator), agent, router, client, observer, operator, approver, auditor, admin.
+The name of a coordinator is its ID, and the name of an agent is <service>/<instance>.
 
 Examples:
   regent pki issue --dir pki node 4
   regent pki issue --dir pki client billing --name-also billing.example.org
-  regent pki issue --dir pki node 4 --overwrite         the same again, with a new key
+  regent pki issue --dir pki node 4 --overwrite         reissue with a new key
 ")]
     Issue {
-        /// What the certificate may do
+        /// Role of the certificate, which determines its permissions
         #[arg(value_parser = parse_role)]
         role: Role,
-        /// Name of the owner
+        /// Name of the person or process that will use the certificate
         name: String,
-        /// Directory of the authority
+        /// Directory of the certificate authority
         #[arg(long, value_name = "DIR")]
         dir: PathBuf,
-        /// DNS names or addresses to add, for clients in other languages that check them
+        /// Additional DNS names or IP addresses, for TLS clients that verify the host name
         #[arg(long, value_delimiter = ',', value_name = "NAME")]
         name_also: Vec<String>,
-        /// How many days it is valid; never longer than the authority
+        /// Validity period in days; the certificate never expires later than the CA
         #[arg(long, default_value_t = pki::LEAF_DAYS)]
         days: u32,
-        /// Replace an existing pair
+        /// Replace an existing certificate and key
         #[arg(long = "overwrite", alias = "force")]
         force: bool,
     },
-    /// Replace the authority without a refused connection, in three steps
+    /// Replace the certificate authority in three steps, without interrupting connections
     #[command(after_help = "\
-  begin    make the next authority; trust both        then give bundle.crt to every process
-  switch   sign with the new one, reissue all pairs   then give every process its new pair
-  finish   trust the new one only                     then give bundle.crt to every process
+Run the steps in this order, and distribute the files after each one:
+  begin    create the new CA, and trust both CAs      then copy bundle.crt to every process
+  switch   reissue all certificates with the new CA   then give every process its new files
+  finish   trust only the new CA                      then copy bundle.crt to every process
 
-Processes read their files again within seconds; `check` names those that lack bundle.crt.
-A step that was interrupted can be run again.
+Processes reload their files automatically within seconds. `check` lists the processes that have
+not loaded the current bundle.crt. If a step is interrupted, you can run it again.
 ")]
     Rotate {
-        /// Which step
+        /// Step of the rotation to run
         #[arg(value_enum)]
         step: Step,
-        /// Directory of the authority
+        /// Directory of the certificate authority
         #[arg(long, value_name = "DIR")]
         dir: PathBuf,
     },
@@ -104,13 +106,13 @@ A step that was interrupted can be run again.
 /// A step of a rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Step {
-    /// Trust both authorities.
+    /// Create the new CA, and trust both the old and the new one.
     Begin,
-    /// Sign with the new one.
+    /// Reissue all certificates with the new CA.
     Switch,
-    /// Trust the new one only.
+    /// Trust only the new CA.
     Finish,
-    /// Change nothing, and name the nodes and agents that have not loaded the bundle.
+    /// List the coordinators and agents that have not loaded bundle.crt, and change nothing.
     Check,
 }
 
@@ -123,13 +125,16 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
     match verb {
         Verb::Init { dir, days, force } => {
             let Some(trust) = &context.globals.trust_domain else {
-                return Err(CliError::usage("cannot make an authority without a trust domain")
-                    .hint(
-                        "add --trust-domain NAME, like example.org: every identity begins with it",
-                    ));
+                return Err(CliError::usage(
+                    "cannot create a certificate authority without a trust domain",
+                )
+                .hint(
+                    "add --trust-domain NAME, such as example.org; it becomes the first part of \
+                     every identity",
+                ));
             };
             let made = pki::init(&dir, trust, days, force)
-                .map_err(|error| refused("cannot make the authority", error))?;
+                .map_err(|error| refused("cannot create the certificate authority", error))?;
             report(context, &made);
             Ok(())
         }
@@ -151,7 +156,7 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
                 warn_of_missed_step(context, &dir).await;
             }
             let done = pki::rotate(&dir, step)
-                .map_err(|error| refused("cannot rotate the authority", error))?;
+                .map_err(|error| refused("cannot rotate the certificate authority", error))?;
             context.out.value(
                 || json!({ "written": done.written, "next": done.next }),
                 || {
@@ -173,13 +178,13 @@ async fn check(context: &Context, dir: &Path) -> Outcome {
     let all = Loaded::ask(context, &dir.join(BUNDLE)).await?;
     context.out.value(
         || json!({"loaded": all.loaded, "lacking": all.lacking, "unknown": all.unknown}),
-        || format!("{} nodes and agents have loaded {BUNDLE}", all.loaded.len()),
+        || format!("{} coordinators and agents have loaded {BUNDLE}", all.loaded.len()),
     );
     match all.risk() {
         None => Ok(()),
-        Some(risk) => {
-            Err(CliError::refused("the next step is not safe yet").because(risk).hint(COPY_FIRST))
-        }
+        Some(risk) => Err(CliError::refused("the next step of the CA rotation is not safe yet")
+            .because(risk)
+            .hint(COPY_FIRST)),
     }
 }
 
@@ -188,10 +193,12 @@ async fn warn_of_missed_step(context: &Context, dir: &Path) {
     let note = match Loaded::ask(context, &dir.join(BUNDLE)).await.map(|all| all.risk()) {
         Ok(None) => return,
         Ok(Some(risk)) => format!(
-            "warning: {risk}. Hand out no file of this step before they have the former {BUNDLE}"
+            "warning: {risk}. Do not distribute the files of this step until these processes have \
+             loaded the {BUNDLE} of the previous step"
         ),
         Err(error) => format!(
-            "note: cannot see who has loaded {BUNDLE} ({}); `regent pki rotate check` shows that",
+            "note: cannot check which processes have loaded {BUNDLE} ({}); run `regent pki rotate \
+             check` on a host that can reach the coordinators",
             error.what
         ),
     };
@@ -204,7 +211,7 @@ pub fn refused(what: &str, error: pki::PkiError) -> CliError {
         E::Exists { .. } | E::Order(_) => CliError::refused(what),
         E::Request(_) | E::Content { .. } => CliError::usage(what),
         E::File { source, .. } if source.kind() == std::io::ErrorKind::NotFound => {
-            CliError::usage(what).hint("make an authority first: `regent pki init`")
+            CliError::usage(what).hint("create a certificate authority first: `regent pki init`")
         }
         E::File { .. } | E::Make(_) => CliError::internal(what),
     };
@@ -257,7 +264,7 @@ fn show(context: &Context, file: PathBuf) -> Outcome {
         }
     }
     if all.is_empty() {
-        return Err(CliError::usage(what()).because("it holds no certificate"));
+        return Err(CliError::usage(what()).because("the file contains no certificate"));
     }
     let now_ms = SystemTime::now()
         .duration_since(UNIX_EPOCH)
@@ -312,7 +319,7 @@ fn as_text(one: &Shown, now_ms: u64) -> String {
     table.pair("subject", &one.subject);
     table.pair("issuer", &one.issuer);
     table.pair("serial", &one.serial);
-    table.pair("signs others", if one.authority { "yes" } else { "no" });
+    table.pair("is a CA", if one.authority { "yes" } else { "no" });
     table.pair("valid from", text::instant(one.not_before_ms));
     let left = match one.not_after_ms.saturating_sub(now_ms) {
         0 => "EXPIRED".to_owned(),

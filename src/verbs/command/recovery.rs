@@ -16,29 +16,30 @@ use crate::render::text;
 /// The verbs of `slo`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Show availability, error budget and the last drill; for one service, each outage too
+    /// Show availability, error budget and the last drill; with a service name, also list its
+    /// outages
     Report {
         /// The service; default: all
         #[arg(default_value = "", hide_default_value = true)]
         service: String,
-        /// Length of the period, which ends now
+        /// Report on this many past days
         #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..=3_660))]
         days: u32,
     },
-    /// Replace all targets of a tier. A target that is left out is removed
+    /// Set the recovery targets of a service tier. Any target that you omit is removed
     SetTargets {
-        /// The tier, 0 to 9
+        /// Service tier, from 0 (most important) to 9
         tier: u32,
-        /// The longest outage, such as 10s
+        /// Recovery time objective: the longest acceptable outage, such as 10s
         #[arg(long, value_name = "DURATION", value_parser = parse_ms)]
         rto: Option<u64>,
-        /// The longest time of lost writes, such as 0s
+        /// Recovery point objective: the longest acceptable span of lost writes, such as 0s
         #[arg(long, value_name = "DURATION", value_parser = parse_ms)]
         rpo: Option<u64>,
-        /// The share of the time with writes, such as 99.95
+        /// Percentage of the time in which a service must accept writes, such as 99.95
         #[arg(long, value_name = "PERCENT", value_parser = ppm)]
         availability: Option<u32>,
-        /// The longest time since a drill has passed, such as 90d
+        /// Maximum time since the last successful drill, such as 90d
         #[arg(long, value_name = "DURATION", value_parser = parse_ms)]
         max_drill_age: Option<u64>,
     },
@@ -47,7 +48,7 @@ pub enum Verb {
 fn ppm(text: &str) -> Result<u32, &'static str> {
     match text.trim_end_matches('%').parse::<f64>() {
         Ok(percent @ 0.0..=100.0) => Ok((percent * f64::from(ALWAYS_PPM / 100)).round() as u32),
-        _ => Err("write a number up to 100, such as 99.95"),
+        _ => Err("write a percentage from 0 to 100, such as 99.95"),
     }
 }
 
@@ -98,7 +99,8 @@ async fn report(context: &Context, cluster: &Cluster, service: &str, days: u32) 
     );
     for it in all.iter().filter(|it| it.partial) {
         context.out.note(&format!(
-            "warning: older outages of {} are not kept; choose fewer --days",
+            "warning: the report on {} is incomplete, because its older outages are no longer \
+             stored; use a smaller --days",
             it.service
         ));
     }

@@ -30,16 +30,16 @@ Examples:
   regent switchover orders --to-region us --reason storm --wait
   regent switchover orders --at '2027-03-06 03:00' --time-zone Europe/Berlin --reason kernel
 
-The old primary checkpoints and stops first; nothing that was acknowledged is lost. Unlogged tables are
-empty afterwards.
+The old primary runs a checkpoint and shuts down before a standby is promoted, so no acknowledged
+commit is lost. Unlogged tables are empty afterwards, because they are not replicated.
 ")]
 pub struct Switchover {
-    /// The service
+    /// Name of the service
     pub service: String,
     /// Instance to make primary; default: the best candidate
     #[arg(long, value_name = "INSTANCE", default_value = "", hide_default_value = true)]
     pub to: String,
-    /// Region to move to, to the best instance there
+    /// Promote the best instance in this region
     #[arg(
         long,
         value_name = "REGION",
@@ -48,16 +48,16 @@ pub struct Switchover {
         conflicts_with = "to"
     )]
     pub to_region: String,
-    /// Reason, for the audit chain
+    /// Reason for this action, which is recorded in the audit log
     #[arg(long, required_unless_present = "dry_run")]
     pub reason: Option<String>,
-    /// Begin later: +2h, 2027-03-06T03:00Z, or a date and time in --time-zone
+    /// Schedule the switchover: +2h, 2027-03-06T03:00Z, or a date and time in --time-zone
     #[arg(long, value_name = "TIME", conflicts_with_all = ["dry_run", "wait"])]
     pub at: Option<String>,
     /// Time zone of --at, such as Europe/Berlin
     #[arg(long, value_name = "NAME", requires = "at")]
     pub time_zone: Option<String>,
-    /// Begin during a freeze too
+    /// Start even during a change freeze
     #[arg(long, alias = "override")]
     pub override_freeze: bool,
     #[command(flatten)]
@@ -72,18 +72,21 @@ Examples:
   regent failover orders --to orders-b --dry-run
   regent failover orders --to orders-b --reason fire --yes --wait
 
-The one named by --to is waited for and taken before the others, if nothing is lost by that.
-In quorum mode, a failover to another region that could lose commits asks first, and fences after that.
-If only quarantined data is left, it asks for an approval to promote that.
-Takes over a switchover that is open. For a primary that is well, use `regent switchover`.
+Use a failover when the primary is down or unreachable. If it is healthy, use `regent switchover`.
+A switchover that is in progress becomes a failover.
+
+Regent waits briefly for the instance in --to, and prefers it unless that would lose data. In
+quorum mode, a failover to another region that could lose commits waits for approval before the
+primary is fenced. If only quarantined (untrusted) instances are left, promoting one also needs
+approval.
 ")]
 pub struct Failover {
-    /// The service
+    /// Name of the service
     pub service: String,
     /// Instance to make primary, if possible; default: the best candidate
     #[arg(long, value_name = "INSTANCE", default_value = "", hide_default_value = true)]
     pub to: String,
-    /// Region to move to, if possible
+    /// Promote an instance in this region, if possible
     #[arg(
         long,
         value_name = "REGION",
@@ -92,13 +95,13 @@ pub struct Failover {
         conflicts_with = "to"
     )]
     pub to_region: String,
-    /// Reason, for the audit chain
+    /// Reason for this action, which is recorded in the audit log
     #[arg(long, required_unless_present = "dry_run")]
     pub reason: Option<String>,
-    /// Confirm that the primary is to be fenced
+    /// Confirm that the current primary is to be fenced (forcibly stopped), even if it is healthy
     #[arg(long)]
     pub yes: bool,
-    /// Begin during a freeze too
+    /// Start even during a change freeze
     #[arg(long, alias = "override")]
     pub override_freeze: bool,
     #[command(flatten)]
@@ -168,9 +171,12 @@ pub async fn switchover(context: &Context, args: Switchover) -> Outcome {
 pub async fn failover(context: &Context, args: Failover) -> Outcome {
     if !args.yes && !args.follow.dry_run {
         context.out.note(UNLOGGED);
-        return Err(CliError::usage(format!("no failover of {:?} was begun", args.service))
-            .because("the primary is fenced, whether it is well or not")
-            .hint("add --yes if you mean it; for a primary that is well use `regent switchover`"));
+        return Err(CliError::usage(format!("no failover of {:?} was started", args.service))
+            .because(
+                "a failover needs confirmation, because it forcibly stops the primary even if it \
+                 is healthy",
+            )
+            .hint("add --yes to confirm; if the primary is healthy, use `regent switchover`"));
     }
     let cluster = Cluster::open(&context.globals)?;
     if may_have_unlogged(&cluster, &args.service).await {
@@ -207,7 +213,7 @@ pub async fn failover(context: &Context, args: Failover) -> Outcome {
 fn begun(context: &Context, service: &str, operation: u64, stamp: &Option<v1::Stamp>) {
     context.out.value(
         || json!({ "service": service, "operation": operation, "stamp": json::stamp(stamp) }),
-        || format!("operation {operation} has begun; see `regent operations watch {service}`"),
+        || format!("operation {operation} has started; see `regent operations watch {service}`"),
     );
 }
 

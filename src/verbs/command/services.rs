@@ -39,7 +39,8 @@ Examples:
   regent services apply -f orders.toml --expect-revision 1043
   regent services apply -f services/ --dry-run --exit-code
 
-Each file is checked whole before anything is sent; every problem names line, field and fix.
+Every file is validated completely before anything is sent to the coordinators. Each error shows
+the line, the key and how to fix it.
 ")]
     Apply(Apply),
     /// List services
@@ -47,40 +48,40 @@ Each file is checked whole before anything is sent; every problem names line, fi
         #[command(flatten)]
         read: Read,
     },
-    /// Show one service; with `-o toml`, as a file that applies without a difference
+    /// Show one service; `-o toml` prints its declaration as a file that you can apply again
     Show {
-        /// Its name
+        /// Name of the service
         name: String,
         #[command(flatten)]
         read: Read,
     },
-    /// Delete a service
+    /// Delete a service from Regent. This does not stop its PostgreSQL servers
     Delete {
-        /// Its name
+        /// Name of the service
         name: String,
-        /// Delete it only if the last change was at this revision
+        /// Delete the service only if it was last changed at this revision
         #[arg(long, value_name = "N")]
         expect_revision: Option<u64>,
         /// Confirm the deletion
         #[arg(long)]
         yes: bool,
     },
-    /// Show every change of a service, or of all
+    /// Print every change of one service, or of all services, as it happens
     Watch {
         /// Name of the service; default: all
         #[arg(default_value = "", hide_default_value = true)]
         name: String,
     },
-    /// Lift the quarantine of a service, after you have checked its cause
+    /// Let Regent manage a quarantined service again, after you have investigated the cause
     #[command(name = "unquarantine", alias = "release")]
     Release {
-        /// Its name
+        /// Name of the service
         name: String,
-        /// Reason why it is safe, for the audit chain
+        /// Why it is safe to lift the quarantine; recorded in the audit log
         #[arg(long)]
         reason: String,
     },
-    /// Print an example of a declaration
+    /// Print an example declaration, with a comment on each key
     Template,
 }
 
@@ -92,8 +93,11 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
         Verb::Show { name, read } => show(context, name, read).await,
         Verb::Delete { name, yes: false, .. } => {
             Err(CliError::usage(format!("service {name:?} was not deleted"))
-                .because("a deleted service is no longer watched over")
-                .hint("add --yes if you mean it"))
+                .because(
+                    "the deletion needs confirmation, because Regent will no longer monitor the \
+                     service or fail it over",
+                )
+                .hint("add --yes to confirm"))
         }
         Verb::Delete { name, expect_revision, .. } => delete(context, name, expect_revision).await,
         Verb::Watch { name } => watch(context, name).await,
@@ -169,7 +173,7 @@ async fn show(context: &Context, name: String, read: Read) -> Outcome {
         }
         return Err(CliError::refused(format!("cannot {what}"))
             .because("there is no such service")
-            .hint("`regent services list` shows those there are"));
+            .hint("`regent services list` lists the existing services"));
     };
     if context.out.format == Format::Toml {
         let spec = spec_in(row.spec.unwrap_or_default()).or_internal(unreadable)?;
@@ -231,7 +235,7 @@ fn as_text(row: &v1::Service) -> String {
     }
     if let Some(work) = &row.work {
         let end = match (&*work.end, &*work.waits_for) {
-            ("", "") => "under way".to_owned(),
+            ("", "") => "in progress".to_owned(),
             ("", why) => format!("waits ({why})"),
             (end, _) => end.to_owned(),
         };
@@ -278,8 +282,8 @@ async fn delete(context: &Context, name: String, expect_revision: Option<u64>) -
     context.out.value(result, || format!("{name} is deleted"));
     if let Some(holder) = holder {
         context.out.note(&format!(
-            "Deleting a service stops no server. Check that {holder} has stopped before you make \
-             another server primary."
+            "Deleting a service does not stop its servers. Check that {holder} has stopped before \
+             you make another server primary."
         ));
     }
     Ok(())
@@ -346,7 +350,7 @@ async fn watch(context: &Context, name: String) -> Outcome {
         |step| {
             match step {
                 Step::Begin { why } if !why.is_empty() => {
-                    let text = format!("the watch starts again with a snapshot: {why}");
+                    let text = format!("the watch restarts from the current state: {why}");
                     context.out.value(|| json!({ "event": "restarted", "why": why }), || text);
                 }
                 Step::Message(

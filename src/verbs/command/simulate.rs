@@ -20,27 +20,29 @@ Examples:
   regent simulate --zone-down b
   regent simulate --region-down eu -o json
 
-All that is named happens at once. Times count from the moment in which the leader notices.
+All the failures that you specify happen at the same time. The times in the output are measured
+from the moment when the leading coordinator detects them.
 ")]
 #[command(group = clap::ArgGroup::new("faults").required(true).multiple(true))]
 pub struct Args {
-    /// The service; default: each one that is affected
+    /// The service; default: all affected services
     #[arg(default_value = "", hide_default_value = true)]
     service: String,
-    /// The host of this instance dies, with the coordinator and the other instances on it
+    /// Simulate the loss of this instance's host, including any coordinator and other instances on
+    /// it
     #[arg(long = "host-down", alias = "kill")]
     #[arg(value_name = "INSTANCE", value_delimiter = ',', group = "faults")]
     kill: Vec<String>,
-    /// The postmaster of this instance dies and its agent lives, as in the step `kill` of a drill
+    /// Simulate a crash of this instance's postmaster while its agent keeps running
     #[arg(long, value_name = "INSTANCE", value_delimiter = ',', group = "faults")]
     crash: Vec<String>,
-    /// All instances and nodes of this zone die
+    /// Simulate the loss of all instances and coordinators in this zone
     #[arg(long, value_name = "[REGION/]ZONE", value_delimiter = ',', group = "faults")]
     zone_down: Vec<String>,
-    /// All instances and nodes of this region die
+    /// Simulate the loss of all instances and coordinators in this region
     #[arg(long, value_name = "REGION", value_delimiter = ',', group = "faults")]
     region_down: Vec<String>,
-    /// This standby lacks the newest WAL
+    /// Simulate replication lag on a standby, such as pg2=30s
     #[arg(long, value_name = "INSTANCE=TIME", value_delimiter = ',', value_parser = lag, group = "faults")]
     lag: Vec<(String, u64)>,
 }
@@ -127,7 +129,7 @@ fn cells(it: &v1::Forecast) -> [String; 6] {
     };
     let writes = match (it.takes_writes, it.pause_ms) {
         (false, _) => "stop".to_owned(),
-        _ if !it.doubt.is_empty() => "in doubt".to_owned(),
+        _ if !it.doubt.is_empty() => "uncertain".to_owned(),
         (true, Some(ms @ 1..)) => format!("pause for about {} s", ms.div_ceil(1_000)),
         (true, _) => "continue".to_owned(),
     };

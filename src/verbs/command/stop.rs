@@ -24,9 +24,10 @@ const CONFIRMED_FOR: Duration = Duration::from_secs(2);
 /// The costs of a stop, the lesser one first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Cost {
-    /// No standby has the newest commits meanwhile, or no failover is possible
+    /// Accept that no standby has the newest commits during the stop, or that no failover is
+    /// possible
     Unprotected,
-    /// Writes pause, or are unprotected
+    /// Accept that writes pause during the stop. This includes `unprotected`
     Pause,
 }
 
@@ -42,7 +43,8 @@ pub enum Target<'t> {
 /// The instances of a service with their answers, and the name of the primary.
 pub async fn ask(cluster: &Cluster, service: &str) -> Outcome<(Vec<Instance>, String)> {
     let request = ListHealthRequest { service: service.to_owned(), after: String::new() };
-    let answer = cluster.call("ask the stop check", method::LIST_HEALTH, &request).await?;
+    let answer =
+        cluster.call("check whether it is safe to stop", method::LIST_HEALTH, &request).await?;
     let found = answer.services.into_iter().find(|it| it.service == service);
     let unknown = || CliError::refused(format!("there is no service {service:?} with a primary"));
     found.map(|it| (it.instances, it.primary)).ok_or_else(unknown)
@@ -122,7 +124,9 @@ impl Target<'_> {
                 }
             }
         };
-        let answer = cluster.call("ask the stop check", method::CHECK_SHUTDOWN, &request).await;
+        let answer = cluster
+            .call("check whether it is safe to stop", method::CHECK_SHUTDOWN, &request)
+            .await;
         let code = answer.as_ref().err().and_then(|error| error.code);
         match (self, code) {
             // An older leader checks the instance alone. The older call also words an unknown name.
@@ -131,7 +135,9 @@ impl Target<'_> {
                 Some(tonic::Code::Unimplemented | tonic::Code::NotFound),
             ) => check_instance_only(cluster, service, name).await,
             (Self::Host(_), Some(tonic::Code::Unimplemented)) => {
-                let error = CliError::refused("the leader is too old to check a whole host");
+                let error = CliError::refused(
+                    "the leading coordinator runs an older release that cannot check a whole host",
+                );
                 let hint = "until it is upgraded, use `regent wait SERVICE --can-stop INSTANCE`";
                 Err(error.hint(hint))
             }
@@ -199,7 +205,8 @@ impl Target<'_> {
         if let (Self::Host(host), false) = (self, answer.unplaced.is_empty()) {
             let names = answer.unplaced.join(", ");
             context.out.note(&format!(
-                "warning: these declare no locality.host, and are assumed not to run on {host}: {names}"
+                "warning: these instances declare no locality.host, and are assumed not to run on \
+                 {host}: {names}"
             ));
         }
         Ok(())
@@ -208,8 +215,8 @@ impl Target<'_> {
     fn refusal(self, answer: &CheckShutdownResponse) -> CliError {
         let stop = worst(answer);
         let what = match self {
-            Self::Instance { name, .. } => format!("{name} cannot stop without harm"),
-            Self::Host(host) => format!("{host} cannot reboot without harm"),
+            Self::Instance { name, .. } => format!("{name} cannot be stopped safely"),
+            Self::Host(host) => format!("{host} cannot be rebooted safely"),
         };
         let culprit =
             answer.verdicts.iter().find(|it| it.stop() == stop).cloned().unwrap_or_default();
@@ -223,21 +230,26 @@ impl Target<'_> {
             (Stop::Waits, _) if service.is_empty() => {
                 "start the missing coordinators; `regent status` lists them".to_owned()
             }
-            (Stop::Waits, _) => format!("`regent status {service}` says more"),
+            (Stop::Waits, _) => format!("see `regent status {service}` for details"),
             (Stop::Pauses, Self::Instance { .. })
                 if could_switch_over && !answer.host.is_empty() =>
             {
                 format!(
-                    "before a reboot, ask `regent wait --can-reboot {}`. Otherwise run \
-                 `regent switchover {service}` first, or add `--allow pause`",
+                    "before a reboot, run `regent wait --can-reboot {}`. Otherwise run `regent \
+                     switchover {service}` first, or add `--allow pause`",
                     answer.host
                 )
             }
             (Stop::Pauses, Self::Instance { .. }) if could_switch_over => {
                 format!("run `regent switchover {service}` first, or add `--allow pause`")
             }
-            (Stop::Pauses, _) => "add `--allow pause` to accept that".to_owned(),
-            (Stop::Unprotected, _) => "add `--allow unprotected` to accept that".to_owned(),
+            (Stop::Pauses, _) => {
+                "add `--allow pause` to accept that writes pause during the stop".to_owned()
+            }
+            (Stop::Unprotected, _) => {
+                "add `--allow unprotected` to accept the loss of redundancy during the stop"
+                    .to_owned()
+            }
         };
         let causes = self.lines(answer, |it| it == stop);
         CliError { causes, ..CliError::refused(what) }.hint(hint)

@@ -30,8 +30,8 @@ Examples:
   regent verify orders --deep --max-mib-s 50
   regent verify orders --show -o json | jq .differences
 
-Exit code 0 means that everything was compared, and is equal. Clients write meanwhile.
-`regent operations abort` aborts a verification.
+The exit code is 0 only if all data was compared and is identical on all instances. Clients can
+keep writing during the verification. To stop it, run `regent operations abort`.
 ")]
 pub struct Args {
     /// A service, or a pair of sites
@@ -39,16 +39,17 @@ pub struct Args {
     /// Also check tables and indexes for damage, with amcheck
     #[arg(long)]
     deep: bool,
-    /// Read at most this many MiB a second from each server; default: no limit
+    /// Limit the read rate on each server to this many MiB per second; default: no limit
     #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..))]
     max_mib_s: Option<u32>,
-    /// Reason, for the audit chain
+    /// Reason for this action, which is recorded in the audit log
     #[arg(long, default_value = "on request", hide_default_value = true)]
     reason: String,
-    /// Begin none: follow the newest verification, and print its report
+    /// Show the report of the latest verification, waiting for it if necessary, instead of starting
+    /// one
     #[arg(long, conflicts_with_all = ["deep", "max_mib_s", "reason"])]
     show: bool,
-    /// Do not wait for the end
+    /// Return immediately, without waiting for the result
     #[arg(long)]
     no_wait: bool,
 }
@@ -88,7 +89,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         }
         VerificationState::Incomplete => {
             Err(CliError::refused(format!("a part of {service} was not compared"))
-                .hint("remove the causes that the report names, and verify again"))
+                .hint("fix the causes that the report lists, and verify again"))
         }
         _ => Err(CliError::refused(format!("the copies of {service} differ"))
             .hint("repair them as the report says, verify again, and then take a new backup")),
@@ -102,7 +103,7 @@ async fn begin(cluster: &Cluster, args: &Args) -> Outcome<v1::Verification> {
         effort: Some(v1::VerifyEffort { deep: args.deep, max_mib_s: args.max_mib_s.unwrap_or(0) }),
         reason: args.reason.clone(),
     };
-    let answer = cluster.call("begin the verification", method::BEGIN_VERIFICATION, &request);
+    let answer = cluster.call("start the verification", method::BEGIN_VERIFICATION, &request);
     Ok(answer.await?.verification.unwrap_or_default())
 }
 
@@ -133,12 +134,17 @@ async fn follow(
         match newest(cluster, service, false).await {
             Ok(next) if next.id == id => (now, heard) = (next, Instant::now()),
             Ok(_) => {
-                return Err(CliError::refused(format!("another verification has followed {id}"))
-                    .hint(format!("`regent operations show {service} {id}` has the result")));
+                return Err(CliError::refused(format!(
+                    "a newer verification has started since verification {id}"
+                ))
+                .hint(format!("`regent operations show {service} {id}` has the result")));
             }
             Err(error) if error.kind == Kind::Unreachable && heard.elapsed() < NODES_AWAY => {}
             Err(error) => {
-                return Err(error.hint(format!("it goes on: `regent verify {service} --show`")));
+                return Err(error.hint(format!(
+                    "the verification continues without this command; follow it with `regent \
+                     verify {service} --show`"
+                )));
             }
         }
     }
@@ -176,7 +182,7 @@ fn as_text(service: &str, it: &v1::Verification, no_keys: Option<&str>) -> Strin
     let took = took.map(|seconds| format!(" after {seconds:.1} s")).unwrap_or_default();
     let (id, at, by) = (it.id, text::second(it.began_ms), &it.by);
     let mut lines = vec![
-        format!("verification {id} of {service}, asked by {by} at {at}: {}", it.reason),
+        format!("verification {id} of {service}, requested by {by} at {at}: {}", it.reason),
         format!("{}{took}: {}", it.state, it.summary).trim_end_matches([':', ' ']).to_owned(),
     ];
     let found = it.findings.clone().unwrap_or_default();
@@ -187,7 +193,10 @@ fn as_text(service: &str, it: &v1::Verification, no_keys: Option<&str>) -> Strin
         lines.extend(one.keys.iter().map(|key| format!("  {key}")));
         if one.aspect() == Some(Aspect::Rows) && one.keys.is_empty() && when.is_empty() {
             let gone = "the table has no key, or the agent has restarted since";
-            lines.push(format!("  no keys: {}", no_keys.unwrap_or(gone)));
+            lines.push(format!(
+                "  cannot list the keys of the differing rows: {}",
+                no_keys.unwrap_or(gone)
+            ));
         }
         if all.get(at + 1).is_none_or(|(_, next)| next.repair != one.repair) {
             lines.push(format!("  repair: {}", one.repair));
@@ -200,9 +209,9 @@ fn as_text(service: &str, it: &v1::Verification, no_keys: Option<&str>) -> Strin
     lines.extend(more(found.difference_count, found.differences.len(), "differences"));
     for one in &found.omissions {
         let object = if one.object.is_empty() { "everything" } else { &one.object };
-        lines.push(format!("left out on {}: {object}: {}", one.at, one.why));
+        lines.push(format!("not compared on {}: {object}: {}", one.at, one.why));
     }
-    lines.extend(more(found.omission_count, found.omissions.len(), "parts are left out"));
+    lines.extend(more(found.omission_count, found.omissions.len(), "objects were not compared"));
     lines.extend(
         found
             .delayed

@@ -26,38 +26,39 @@ const TELL_EVERY: Duration = Duration::from_secs(2);
 /// Options of `wait`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-All coordinators must answer, follow one leader, and have caught up. Each named service must have a primary
-on which a test commit has succeeded, and no open operation. All its agents must have reported since this
-command began, and all its standbys must stream. A service that follows an outside primary needs no primary.
+The command waits until all coordinators respond, agree on the leader, and have caught up with it.
+Every service that you list must also be ready: a test commit has succeeded on its primary, no
+operation is in progress, all standbys stream, and all agents have reported since the command
+started. A service that replicates from an external primary needs no primary of its own.
 
-With --can-reboot the command waits only until the host can shut down: each service on it continues to
-accept writes and keeps a copy on a standby, and the coordinators keep their majority. A primary on the
-host passes if its shutdown would cause a switchover without a loss.
+With --can-reboot, the command waits only until the host can shut down safely: every service on it
+would still accept writes and have a standby, and the coordinators would keep their majority. A
+primary on the host is acceptable if its shutdown would cause a switchover without data loss.
 
---can-stop checks the same for one instance and the coordinator on its host, and refuses a primary.
-Neither reserves anything, so take one host at a time.
+--can-stop checks the same for one instance and the coordinator on its host, and fails for a
+primary. Neither option takes a lock, so work on one host at a time.
 
 Examples:
   regent wait
   regent wait --can-reboot db2
   regent wait orders --can-stop pg2
-  regent wait orders --within 1h   # a new standby copies the data
+  regent wait orders --within 1h   # allow time to clone a new standby
 ")]
 #[command(group = clap::ArgGroup::new("stop").args(["can_stop", "can_reboot"]))]
 pub struct Args {
-    /// Services to wait for, beside the nodes
+    /// Services to wait for, in addition to the coordinators
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
     /// Stop waiting after this time, with exit code 1
     #[arg(long, value_name = "TIME", default_value = "2m", value_parser = duration::parse)]
     within: Duration,
-    /// Wait until this instance of the one named service can stop without harm
+    /// Wait until this instance can be stopped safely; specify exactly one service
     #[arg(long, value_name = "INSTANCE")]
     can_stop: Option<String>,
-    /// Wait until this host, named as in locality.host, can reboot without harm to any service
+    /// Wait until this host (its locality.host) can be rebooted without harming any service
     #[arg(long, value_name = "[[REGION/]ZONE/]HOST", conflicts_with = "services")]
     can_reboot: Option<String>,
-    /// Accept this cost of the stop where no wait would avoid it, as in a service of two instances
+    /// Accept this impact if waiting cannot avoid it, as in a service with only two instances
     #[arg(long, value_name = "COST", requires = "stop")]
     allow: Option<stop::Cost>,
 }
@@ -92,7 +93,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         if began.elapsed() >= args.within {
             let error = CliError::refused(format!("not ready after {:?}", args.within));
             let error = CliError { causes: missing, ..error };
-            return Err(error.hint("`regent status` and `regent explain SERVICE` say more"));
+            return Err(error.hint("see `regent status` and `regent explain SERVICE` for details"));
         }
         if missing != told.0 && told.1.elapsed() >= TELL_EVERY {
             context.out.note(&format!("waiting: {}", missing.join("; ")));
@@ -118,8 +119,8 @@ pub(super) async fn for_primary(
         causes.tell(context, cluster, service).await;
         tokio::time::sleep(LOOK_EVERY).await;
     }
-    Err(CliError::refused(format!("{service} takes no writes after {within:?}"))
-        .hint(format!("`regent explain {service}` says why")))
+    Err(CliError::refused(format!("{service} still does not accept writes after {within:?}"))
+        .hint(format!("`regent explain {service}` shows the reason")))
 }
 
 async fn status(cluster: &Cluster, address: &str) -> Result<v1::StatusResponse, String> {
@@ -139,7 +140,7 @@ async fn of_nodes(cluster: &Cluster, goal: &mut Option<u64>) -> Vec<String> {
     let led = given.iter().flatten().filter(|it| it.leader != 0);
     let Some(newest) = led.max_by_key(|it| it.term) else {
         let silent = given.into_iter().filter_map(Result::err);
-        return silent.chain(["no node knows a leader".to_owned()]).collect();
+        return silent.chain(["no coordinator knows of a leader".to_owned()]).collect();
     };
     let members = newest.members.iter().map(|member| status(cluster, &member.address));
     let members = futures::future::join_all(members).await;
@@ -155,11 +156,11 @@ async fn of_nodes(cluster: &Cluster, goal: &mut Option<u64>) -> Vec<String> {
 fn of_node(answer: &v1::StatusResponse, leader: u64, goal: u64) -> Option<String> {
     let v1::NodeStatus { id, applied, storage_problem, .. } = answer.node.clone()?;
     if answer.leader != leader {
-        Some(format!("node {id} does not follow node {leader}"))
+        Some(format!("coordinator {id} does not recognize coordinator {leader} as the leader"))
     } else if !storage_problem.is_empty() {
-        Some(format!("node {id}: {storage_problem}"))
+        Some(format!("coordinator {id}: {storage_problem}"))
     } else {
-        (applied < goal).then(|| format!("node {id} catches up"))
+        (applied < goal).then(|| format!("coordinator {id} is still catching up with the leader"))
     }
 }
 
@@ -172,14 +173,16 @@ fn of_service(service: &str, answer: &v1::ExplainResponse, waited: Duration) -> 
         .collect();
     let follows = answer.outside.as_ref().is_some_and(|it| !it.taken && it.begun == 0);
     if !follows && (!role.holder_live || !role.routes_open) {
-        missing.push(format!("{service} has no primary that takes writes"));
+        missing.push(format!("{service} has no primary that accepts writes"));
     } else if !follows && missing.is_empty() && !explanation::has_committed(answer, waited) {
         missing.push(format!("{service}: {}", explanation::why_no_commit(answer)));
     } else if role.set.is_some() && (role.unprotected || !role.covered) {
-        missing.push(format!("the standbys of {service} do not protect all commits yet"));
+        missing.push(format!(
+            "not all commits of {service} are protected by synchronous standbys yet"
+        ));
     }
     if let Some(open) = answer.operation.as_ref().filter(|it| !it.over) {
-        missing.push(format!("a {} of {service} is under way", open.kind));
+        missing.push(format!("a {} of {service} is in progress", open.kind));
     }
     missing
 }
@@ -192,7 +195,7 @@ fn lack(view: &v1::InstanceView, role: &v1::Role, waited: Duration) -> Option<St
         return Some("has not reported".to_owned());
     };
     let (works, lack) = if view.instance == role.holder {
-        (seen.run() == Run::Primary && seen.serving == role.epoch, "does not serve yet")
+        (seen.run() == Run::Primary && seen.serving == role.epoch, "is not yet serving as primary")
     } else {
         let streams = seen.receiver.as_ref().is_some_and(|it| it.streams);
         let waits =
@@ -243,7 +246,7 @@ mod tests {
         });
         assert_eq!(alone, "s/b does not stream");
         let closed = missing(|it| it.role.as_mut().map(|it| it.routes_open = false));
-        assert_eq!(closed, "s has no primary that takes writes");
+        assert_eq!(closed, "s has no primary that accepts writes");
         let untested = "s: no test commit has succeeded since this command began";
         fn canary(it: &mut v1::ExplainResponse) -> Option<&mut v1::Canary> {
             it.instances[0].fact.as_mut()?.observation.as_mut()?.canary.as_mut()
@@ -256,7 +259,7 @@ mod tests {
         });
         assert_eq!(blocked, untested);
         let bare = missing(|it| it.role.as_mut().map(|it| it.covered = false));
-        assert_eq!(bare, "the standbys of s do not protect all commits yet");
+        assert_eq!(bare, "not all commits of s are protected by synchronous standbys yet");
     }
 
     #[test]
@@ -264,7 +267,13 @@ mod tests {
         let node = Some(v1::NodeStatus { id: 2, applied: 9, ..Default::default() });
         let answer = v1::StatusResponse { node, leader: 1, ..Default::default() };
         assert_eq!(of_node(&answer, 1, 9), None);
-        assert_eq!(of_node(&answer, 1, 10).as_deref(), Some("node 2 catches up"));
-        assert_eq!(of_node(&answer, 3, 9).as_deref(), Some("node 2 does not follow node 3"));
+        assert_eq!(
+            of_node(&answer, 1, 10).as_deref(),
+            Some("coordinator 2 is still catching up with the leader")
+        );
+        assert_eq!(
+            of_node(&answer, 3, 9).as_deref(),
+            Some("coordinator 2 does not recognize coordinator 3 as the leader")
+        );
     }
 }

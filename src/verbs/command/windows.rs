@@ -13,22 +13,35 @@ use crate::level::with_drills;
 use crate::render::table::Table;
 use crate::render::text;
 
+/// Ends the help of `pause`, `freeze` and `maintenance`, which are easy to confuse.
+pub(super) const COMPARISON: &str = "\
+How pause, freeze and maintenance differ:
+  pause        Turns off automatic failover for one service until `regent resume`. Use it before you
+               stop agents or coordinators: the primary keeps running, unless the command warns you.
+  freeze       A change freeze. During its time window, an automatic failover waits for approval,
+               and a manual switchover or failover needs --override-freeze. Upgrades, drills and
+               planned evacuations are refused. It does not make it safe to stop an agent.
+  maintenance  Affects only reporting: downtime during its time window does not use up the error
+               budget in `regent slo report`. It does not prevent or delay a failover.
+";
+
 /// The verbs of `freeze` and of `maintenance`.
 #[derive(Debug, clap::Subcommand)]
+#[command(after_help = COMPARISON)]
 pub enum Verb {
-    /// Add a window, once or for each week
+    /// Add a one-time or weekly time window
     Add(Box<Add>),
-    /// List the windows that are open or will open
+    /// List the current and future windows
     List {
-        /// Also those that are over
+        /// Also list the windows that have ended
         #[arg(long)]
         all: bool,
     },
-    /// End a window now
+    /// End a current window now, or cancel a future one
     Remove {
-        /// Number of the window
+        /// Number of the window, as `list` shows it
         id: u64,
-        /// Reason, for the audit chain
+        /// Reason for this action, which is recorded in the audit log
         #[arg(long)]
         reason: String,
     },
@@ -42,42 +55,45 @@ Examples:
   regent freeze add --tag shop --weekdays sat --from 18:00 --until 23:00 --time-zone Asia/Tokyo --reason peak
   regent maintenance add --service orders --from 2027-03-06T02:00Z --until +1h --reason disks
 
-A service is covered if it matches each of the options that select services.
+If you combine several options that select services, the window applies only to the services that
+match all of them.
 ")]
 #[command(group = clap::ArgGroup::new("selector").required(true).multiple(true))]
 pub struct Add {
-    /// Cover these services
+    /// Apply to these services
     #[arg(long, value_delimiter = ',', group = "selector")]
     service: Vec<String>,
-    /// Cover the services of these tiers
+    /// Apply to the services in these tiers
     #[arg(long, value_delimiter = ',', group = "selector")]
     tier: Vec<u32>,
-    /// Cover the services with one of these tags
+    /// Apply to the services that have one of these tags
     #[arg(long, value_delimiter = ',', group = "selector")]
     tag: Vec<String>,
-    /// Cover the services whose primary is in this region
+    /// Apply to the services whose primary is in this region
     #[arg(long, group = "selector", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     region: Option<String>,
-    /// Cover the services whose primary is in this zone
+    /// Apply to the services whose primary is in this zone
     #[arg(long, group = "selector", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     zone: Option<String>,
-    /// Cover all services
+    /// Apply to all services
     #[arg(long, group = "selector", conflicts_with_all = ["service", "tier", "tag", "region", "zone"])]
     all: bool,
-    /// Start: +2h, 2027-03-06T03:00Z, a date and time in --time-zone; with --weekdays 03:00. Default: now
+    /// Start of the window: +2h, 2027-03-06T03:00Z, or a date and time in --time-zone; default: now
+    ///
+    /// With --weekdays, specify a time of day, such as 03:00.
     #[arg(long, value_name = "TIME")]
     from: Option<String>,
-    /// End, written as --from; +2h counts from the start
+    /// End of the window, in the same format as --from; +2h is relative to the start
     #[arg(long, value_name = "TIME")]
     until: String,
-    /// Open each week on these days: mon,tue,wed,thu,fri,sat,sun
+    /// Repeat every week on these days: mon,tue,wed,thu,fri,sat,sun
     #[arg(long = "weekdays", alias = "days")]
     #[arg(value_delimiter = ',', requires_all = ["from", "time_zone"])]
     days: Vec<String>,
-    /// Time zone, such as Europe/Berlin or UTC
+    /// Time zone of --from and --until, such as Europe/Berlin or UTC
     #[arg(long, value_name = "NAME")]
     time_zone: Option<String>,
-    /// Reason, for the audit chain
+    /// Reason for this action, which is recorded in the audit log
     #[arg(long)]
     reason: String,
 }
@@ -97,7 +113,7 @@ impl Add {
             )
         } else if self.until.starts_with('+') || self.time_zone.as_deref() == Some("") {
             return Err(CliError::usage(
-                "--weekdays needs a time of day in --until, and no empty --time-zone",
+                "--weekdays needs a time of day in --until, and a --time-zone that is not empty",
             )
             .hint("write --from 02:00 --until 04:00 --time-zone Europe/Berlin"));
         } else {
@@ -166,7 +182,7 @@ pub async fn add(context: &Context, spec: v1::WindowSpec) -> Outcome {
     context.out.table(|| json!({ "windows": as_json(&windows) }), || table(&windows));
     for window in &windows {
         context.out.note(&format!(
-            "`regent {} remove {}` takes it back",
+            "to cancel this, use `regent {} remove {}`",
             verb_of(window),
             window.id
         ));

@@ -35,21 +35,27 @@ Examples:
   regent restart orders --reason 'new max_connections'
   regent restart orders orders-b --reason 'memory leak'
 
-Standbys restart one after the other. Then the primary hands its role to one of them and restarts as a
-standby, so clients are interrupted once, as by a switchover. The command shows the progress, and waits.
-An instance stops only while the service takes writes without it. Otherwise the restart waits, and says why.
-Unlogged tables are empty after that switchover; --in-place keeps them.
-The restart goes on without the command. To give it up: `regent operations abort orders --reason ...`
+The standbys restart one at a time. Regent then switches over to one of them, and restarts the old
+primary as a standby, so clients are interrupted only once. Unlogged tables are empty after that
+switchover; use --in-place to keep their contents.
+
+Regent stops an instance only if the service can accept writes without it. Otherwise the restart
+waits, and the command shows why.
+
+The command shows the progress until the restart is done. The restart continues if you interrupt
+the command. To stop it, run `regent operations abort orders --reason ...`.
 ")]
 pub struct Restart {
-    /// The service
+    /// Name of the service
     pub service: String,
     /// Instances to restart; default: all
     pub instances: Vec<String>,
-    /// Restart the primary where it is: clients wait for the whole restart
+    /// Restart the primary without a switchover; clients must wait until it is up again
     #[arg(long)]
     pub in_place: bool,
-    /// Go on although writes may stop or lose their last copy; it ends when the primary changes
+    /// Restart even if writes may stop, or may not be replicated to any standby
+    ///
+    /// This override applies only until the primary changes.
     #[arg(long)]
     pub force: bool,
     #[command(flatten)]
@@ -59,7 +65,7 @@ pub struct Restart {
 /// Options of `reload`.
 #[derive(Debug, clap::Args)]
 pub struct Reload {
-    /// The service
+    /// Name of the service
     pub service: String,
     /// Instances to reload; default: all
     pub instances: Vec<String>,
@@ -73,21 +79,22 @@ pub struct Reload {
 Examples:
   regent reinit orders orders-b --reason 'broken index' --yes
 
-The old copy stays until the new one is complete. If the disk has no room for both, Regent removes the old
-one first, but only while the primary and another standby have the data. --discard allows it without them.
+Regent keeps the old data directory until the new clone is complete. If the disk has no room for
+both, it deletes the old one first, but only if the primary and another standby have the data.
+With --discard, it deletes the old one even without that protection.
 ")]
 pub struct Reinit {
-    /// The service
+    /// Name of the service
     pub service: String,
     /// The standby to clone again
     pub instance: String,
-    /// Allow the removal of the old data first, although no other standby has the data
+    /// Allow deleting the old data before the clone, even if no other standby has the data
     #[arg(long)]
     pub discard: bool,
     /// Confirm that the data of this standby may be replaced
     #[arg(long)]
     pub yes: bool,
-    /// Go on although commits may wait for the whole clone
+    /// Proceed even if commits may block until the clone is complete
     #[arg(long)]
     pub force: bool,
     #[command(flatten)]
@@ -97,10 +104,10 @@ pub struct Reinit {
 /// What all of them have.
 #[derive(Debug, clap::Args)]
 pub struct Common {
-    /// Reason, for the audit chain
+    /// Reason for this action, which is recorded in the audit log
     #[arg(long)]
     pub reason: String,
-    /// Return as soon as the work is recorded; `regent services show` says how far it is
+    /// Return as soon as the operation is recorded; `regent services show` shows its progress
     #[arg(long)]
     pub no_wait: bool,
 }
@@ -133,8 +140,11 @@ pub async fn reload(context: &Context, args: Reload) -> Outcome {
 pub async fn reinit(context: &Context, args: Reinit) -> Outcome {
     if !args.yes {
         return Err(CliError::usage(format!("{} was not cloned again", args.instance))
-            .because("its data is replaced with a new clone")
-            .hint("add --yes if you mean it"));
+            .because(
+                "a reinit needs confirmation, because it replaces the standby's data with a new \
+                 clone",
+            )
+            .hint("add --yes to confirm"));
     }
     let request = v1::BeginWorkRequest {
         kind: v1::work::Kind::Reinit.into(),
@@ -168,7 +178,7 @@ async fn begin(context: &Context, request: v1::BeginWorkRequest, common: Common)
     if let Some(old) = before.filter(|old| old.end.is_empty() && !old.waits_for.is_empty()) {
         let (kind, id) = (name(old.kind), old.id);
         context.out.note(&format!(
-            "note: this replaces {kind} {id}, which was waiting; run that again later"
+            "note: this replaces {kind} {id}, which was waiting; run that operation again later"
         ));
     }
     let (service, id) = (request.service.as_str(), answer.work);
@@ -177,7 +187,7 @@ async fn begin(context: &Context, request: v1::BeginWorkRequest, common: Common)
             || json!({ "service": service, "work": id, "stamp": json::stamp(&answer.stamp) }),
             || {
                 format!(
-                    "{} {id} has begun; see `regent services show {service}`",
+                    "{} {id} has started; see `regent services show {service}`",
                     name(request.kind)
                 )
             },
@@ -186,7 +196,9 @@ async fn begin(context: &Context, request: v1::BeginWorkRequest, common: Common)
     }
     let work = follow(context, &cluster, service, id).await?;
     if !sentences::is_done(&work) {
-        return Err(CliError::refused(format!("{what} did not end well")).because(work.end));
+        return Err(
+            CliError::refused(format!("{what} did not complete successfully")).because(work.end)
+        );
     }
     for warning in settings_warnings(explain(&cluster, service).await.ok().as_ref(), &work) {
         context.out.note(&format!("warning: {warning}"));
@@ -221,9 +233,14 @@ async fn announce(context: &Context, cluster: &Cluster, request: &v1::BeginWorkR
             Stop::Safe | Stop::Other => {}
             _ if is_primary && is_clone => {}
             Stop::Pauses if is_clone && !request.force => {
-                return Err(CliError::refused(format!("commits wait for {}", one.name))
-                    .because(why)
-                    .hint("add a standby first, or add --force: writes then pause for the whole clone"));
+                return Err(CliError::refused(format!(
+                    "commits would block while {} is cloned",
+                    one.name
+                ))
+                .because(why)
+                .hint(
+                    "add a standby first, or add --force: writes then pause for the whole clone",
+                ));
             }
             Stop::Waits if !request.force => {
                 context
@@ -259,7 +276,7 @@ pub async fn give_up(
     let answer = cluster.call(&format!("abort {what}"), method::END_WORK, &request).await?;
     context.out.value(
         || json!({ "service": service, "work": work.id, "stamp": json::stamp(&answer.stamp) }),
-        || format!("{what} is aborted; what is done stays done"),
+        || format!("{what} is aborted; the steps that were already completed are not undone"),
     );
     Ok(true)
 }
@@ -289,7 +306,8 @@ pub(super) async fn may_have_unlogged(cluster: &Cluster, service: &str) -> bool 
 /// The newest work of a service.
 async fn newest(cluster: &Cluster, service: &str) -> Outcome<Option<v1::Work>> {
     let request = v1::GetServiceRequest { name: service.to_owned(), read: None };
-    let row = cluster.call("see how far the work is", method::GET_SERVICE, &request).await?;
+    let row =
+        cluster.call("read the progress of the operation", method::GET_SERVICE, &request).await?;
     Ok(row.service.and_then(|row| row.work))
 }
 
@@ -301,10 +319,10 @@ async fn follow(context: &Context, cluster: &Cluster, service: &str, id: u64) ->
         let work = newest(cluster, service).await?.filter(|work| work.id == id);
         let Some(work) = work else {
             return Err(CliError::refused(format!(
-                "work {id} is not the service's newest any more"
+                "cannot follow operation {id}, because a newer one has started on this service"
             ))
-            .because("newer work replaces work that waits")
-            .hint(format!("`regent operations list {service}` says how it has ended")));
+            .because("a new restart, reload or reinit replaces one that is still waiting")
+            .hint(format!("`regent operations list {service}` shows how it ended")));
         };
         for instance in work.done.iter().filter(|name| done.insert((*name).clone())) {
             context.out.note(&format!("{instance} is done"));
@@ -346,7 +364,7 @@ async fn news(cluster: &Cluster, service: &str, work: &v1::Work) -> Outcome<Vec<
 
 async fn explain(cluster: &Cluster, service: &str) -> Outcome<v1::ExplainResponse> {
     let request = v1::ExplainRequest { service: service.to_owned() };
-    cluster.call("explain the work", method::EXPLAIN, &request).await
+    cluster.call("read the state of the service", method::EXPLAIN, &request).await
 }
 
 /// The warnings about settings that are not in force after finished work. `answer` is `None` if the leader
@@ -362,7 +380,7 @@ fn settings_warnings(answer: Option<&v1::ExplainResponse>, work: &v1::Work) -> V
     let unchecked = names.filter(|name| !has_reported(name)).collect::<Vec<_>>().join(", ");
     if !unchecked.is_empty() {
         warnings.push(format!(
-            "it is unknown whether the settings are in force on {unchecked}; see `regent status`"
+            "it is unknown whether the settings are in effect on {unchecked}; see `regent status`"
         ));
     }
     let Some(answer) = answer else { return warnings };
@@ -373,7 +391,7 @@ fn settings_warnings(answer: Option<&v1::ExplainResponse>, work: &v1::Work) -> V
         }
     }
     for line in conditions(answer, work, &REFUSED) {
-        warnings.push(format!("changed settings are not in force on {line}"));
+        warnings.push(format!("changed settings are not in effect on {line}"));
     }
     warnings
 }

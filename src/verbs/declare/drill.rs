@@ -17,7 +17,7 @@ pub const TEMPLATE: &str = include_str!("drill.toml");
 /// # Errors
 /// The problems, each with line, field and fix.
 pub fn parse(file: &str, text: &str) -> Outcome<v1::DrillPlan> {
-    let failed = || CliError::usage(format!("{file} is no drill that can be run"));
+    let failed = || CliError::usage(format!("{file} is not a valid drill plan"));
     let document =
         DeTable::parse(text).map_err(|error| failed().because(error.to_string().trim_end()))?;
     let mut reader = Reader::new(text);
@@ -27,7 +27,7 @@ pub fn parse(file: &str, text: &str) -> Outcome<v1::DrillPlan> {
         reader.problem(invalid.field, invalid.problem, invalid.fix);
     }
     let error = reader.report(file).into_iter().fold(failed(), CliError::because);
-    Err(error.hint("`regent drill template` prints a plan to begin with"))
+    Err(error.hint("`regent drill template` prints an example plan"))
 }
 
 fn read<'t>(reader: &mut Reader<'t>, table: &DeTable<'t>) -> v1::DrillPlan {

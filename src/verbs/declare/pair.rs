@@ -36,7 +36,7 @@ pub fn parse(file: &str, text: &str) -> Outcome<Option<PairSpec>> {
             return Ok(Some(spec));
         }
     }
-    let failed = CliError::usage(format!("{file} declares no pair that can be run"));
+    let failed = CliError::usage(format!("{file} is not a valid declaration of a pair of sites"));
     Err(reader
         .report(file)
         .into_iter()
@@ -51,7 +51,7 @@ fn read<'t>(reader: &mut Reader<'t>, table: &DeTable<'t>) -> Option<PairSpec> {
     if reader.choice(&top, "topology", TopologyKind::WORDS) != Some(TopologyKind::ActiveActive) {
         reader.problem(
             "topology",
-            "a service with sites is active-active",
+            "a declaration with `sites` must have the topology active-active",
             "write topology = \"active-active\"",
         );
     }
@@ -61,7 +61,7 @@ fn read<'t>(reader: &mut Reader<'t>, table: &DeTable<'t>) -> Option<PairSpec> {
     if sites.is_none() {
         reader.problem(
             "sites",
-            "these are not the names of two services",
+            "the list must contain exactly two valid service names",
             "write sites = [\"shop-eu\", \"shop-us\"]",
         );
     }
@@ -102,7 +102,7 @@ fn partitions<'t>(reader: &mut Reader<'t>, top: &Part<'_, 't>) -> Vec<PartitionS
             reader.problem(
                 part.field("value"),
                 "it is missing",
-                "write what its rows have in the column",
+                "write the value that this partition's rows have in the partitioning column",
             );
         }
         if let (Some(name), Some(value), Some(home)) = (partition, value, home) {
@@ -134,7 +134,7 @@ partitions = [
             ("value = 2", "value = 1", "f:7: partitions[1].value: another partition has it"),
             ("home = \"us\"", "home = \"ap\"", "f:7: partitions[1].home: ap is no site"),
             ("value = 1, ", "", "f:6: partitions[0].value: it is missing"),
-            ("\"eu\", \"us\"]", "\"eu\"]", "f:3: sites: these are not"),
+            ("\"eu\", \"us\"]", "\"eu\"]", "f:3: sites: the list must contain"),
             ("\"app\"", "\"postgres\"", "f:4: database: Regent keeps"),
             ("database", "shared = [\"currencies\"]\ndatabase", "f:4: shared: no partition"),
             ("active-active", "active-passive", "f:2: topology"),

@@ -114,7 +114,7 @@ impl<'t> Reader<'t> {
         let value = part.table.get(key)?;
         match value.get_ref() {
             DeValue::String(text) => Some(text.to_string()),
-            other => self.wrong_type(part.field(key), other, "a text in quotes"),
+            other => self.wrong_type(part.field(key), other, "a string in quotes"),
         }
     }
 
@@ -126,8 +126,12 @@ impl<'t> Reader<'t> {
                 match u64::from_str_radix(number.as_str(), number.radix()) {
                     Ok(number) => Some(number),
                     Err(_) => {
-                        let problem = format!("{} cannot be", number.as_str());
-                        self.problem(part.field(key), problem, "use a whole number from 0 up");
+                        let problem = format!("{} is out of range", number.as_str());
+                        self.problem(
+                            part.field(key),
+                            problem,
+                            "use a whole number that is 0 or greater",
+                        );
                         None
                     }
                 }
@@ -167,7 +171,7 @@ impl<'t> Reader<'t> {
             Some(near) => format!("did you mean {near:?}?"),
             None => format!("use one of {}", words.join(", ")),
         };
-        self.problem(part.field(key), format!("there is no {word:?}"), fix);
+        self.problem(part.field(key), format!("{word:?} is not a valid value"), fix);
         None
     }
 

@@ -60,7 +60,7 @@ pub struct Declaration {
 /// # Errors
 /// Every problem, each with line, field and fix.
 pub fn parse(file: &str, text: &str) -> Outcome<Declaration> {
-    let failed = || CliError::usage(format!("{file} declares no service that can be run"));
+    let failed = || CliError::usage(format!("{file} is not a valid service declaration"));
     let document = DeTable::parse(text)
         .map_err(|error| failed().because(error.to_string().trim_end().to_owned()))?;
     let mut reader = Reader::new(text);
@@ -76,7 +76,7 @@ pub fn parse(file: &str, text: &str) -> Outcome<Declaration> {
         _ => {}
     }
     let error = reader.report(file).into_iter().fold(failed(), CliError::because);
-    Err(error.hint("`regent services template` prints a declaration to begin with"))
+    Err(error.hint("`regent services template` prints an example declaration"))
 }
 
 /// `None` only together with a problem.
@@ -179,7 +179,7 @@ fn partitions<'t>(reader: &mut Reader<'t>, top: &Part<'_, 't>) -> Vec<PartitionN
                 Err(error) => reader.problem(path, error.to_string(), "use a name like \"eu\""),
             },
             other => {
-                reader.wrong_type::<()>(path, other, "a text in quotes");
+                reader.wrong_type::<()>(path, other, "a string in quotes");
             }
         }
     }
@@ -255,7 +255,9 @@ fn read_weights<'t>(reader: &mut Reader<'t>, policy: &Part<'_, 't>) -> ReadWeigh
             Ok(instance) => {
                 weights.0.extend(reader.small(&part, name).map(|weight| (instance, weight)))
             }
-            Err(error) => reader.problem(part.field(name), error.to_string(), "name an instance"),
+            Err(error) => {
+                reader.problem(part.field(name), error.to_string(), "use the name of an instance")
+            }
         }
     }
     weights
@@ -326,7 +328,7 @@ mod tests {
     #[test]
     fn a_negative_number_and_a_missing_name_are_named() {
         let got = problems("[policy]\nmode = \"lease\"\nttl_ms = -1\n");
-        assert!(got.contains("orders.toml:3: policy.ttl_ms: -1 cannot be"), "{got}");
+        assert!(got.contains("orders.toml:3: policy.ttl_ms: -1 is out of range"), "{got}");
         assert!(got.contains("name: it is missing; write name = \"orders\""), "{got}");
     }
 

@@ -49,7 +49,11 @@ fn parameters<'t>(reader: &mut Reader<'t>, part: &Part<'_, 't>) -> Parameters {
                 match i64::from_str_radix(number.as_str(), number.radix()) {
                     Ok(number) => number.to_string(),
                     Err(_) => {
-                        reader.problem(field, "the number is too large", "write it as a text");
+                        reader.problem(
+                            field,
+                            "the number is too large",
+                            "write it as a string in quotes",
+                        );
                         continue;
                     }
                 }
@@ -63,12 +67,16 @@ fn parameters<'t>(reader: &mut Reader<'t>, part: &Part<'_, 't>) -> Parameters {
                 continue;
             }
             other => {
-                reader.wrong_type::<()>(field, other, "a text, a number, true or false");
+                reader.wrong_type::<()>(field, other, "a string, a number, true or false");
                 continue;
             }
         };
         if parameters.insert(name, text).is_some() {
-            reader.problem(field, "it is given twice, in different cases", "remove one of them");
+            reader.problem(
+                field,
+                "the parameter is set twice, with different capitalization",
+                "remove one of them",
+            );
         }
     }
     parameters

@@ -29,52 +29,53 @@ const OPENS_WITHIN: Duration = Duration::from_secs(120);
 /// The verbs of `database`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Restore a service to a moment, from its archive or from a delayed standby
+    /// Restore a service to a point in time, from its WAL archive or from a delayed standby
     #[command(after_help = "\
 Examples:
-  regent database restore orders --to 2027-03-06T09:41:00Z                  # the plan; changes nothing
-  regent database restore orders --to 2027-03-06T09:41:00Z --rehearse       # and what would be lost
+  regent database restore orders --to 2027-03-06T09:41:00Z                  # only show the plan
+  regent database restore orders --to 2027-03-06T09:41:00Z --rehearse       # what would be lost
   regent database restore orders --to 2027-03-06T09:41:00Z --yes --reason 'wrong DELETE'
   regent database restore orders-copy --of orders --to=-2h --yes --reason 'look at old rows'
 
-The service goes on until the restored copy is complete on each host. Its present data is kept.
+The service keeps running until the restored copy is complete on every host. Regent keeps the
+previous data, so that `regent database back` can roll the restore back.
 ")]
     Restore(Restore),
     /// Upgrade a service to a later major version of PostgreSQL
     #[command(after_help = "\
 Examples:
-  regent database upgrade orders --to 17                   # the plan; changes nothing
-  regent database upgrade orders --to 17 --rehearse        # upgrades a copy, and removes it
+  regent database upgrade orders --to 17                   # only show the plan
+  regent database upgrade orders --to 17 --rehearse        # test the upgrade on a copy
   regent database upgrade orders --to 17 --yes --reason 'version 15 ends'
 ")]
     Upgrade(Upgrade),
-    /// Return to the data that the last restore or upgrade has kept. Later commits are discarded
+    /// Roll back the last restore or upgrade. All commits made since then are discarded
     Back(Common),
-    /// Remove the data that restores and upgrades have kept
+    /// Delete the previous data that restores and upgrades have kept for a rollback
     Discard(Common),
-    /// Show the newest restore or upgrade of a service
+    /// Show the latest restore or upgrade of a service
     Show {
-        /// The service
+        /// Name of the service
         service: String,
-        /// Follow it to its end, and end with its exit code
+        /// Wait until the operation finishes; the exit code shows whether it succeeded
         #[arg(long)]
         wait: bool,
     },
-    /// Allow the loss that a restore shows, where approvers guard the service
+    /// Approve the data loss of a restore, on a service whose policy requires approval
     Approve {
-        /// The service
+        /// Name of the service
         service: String,
-        /// The number that `regent database show` prints
+        /// Number of the operation, as `regent database show` prints it
         id: u64,
-        /// Reason, for the audit chain
+        /// Reason for this action, which is recorded in the audit log
         #[arg(long)]
         reason: String,
     },
-    /// Give a restore or an upgrade up. The service keeps its data
+    /// Abort a restore or an upgrade. The service keeps its current data
     Abort {
-        /// The service
+        /// Name of the service
         service: String,
-        /// Reason, for the audit chain
+        /// Reason for this action, which is recorded in the audit log
         #[arg(long)]
         reason: String,
     },
@@ -83,18 +84,18 @@ Examples:
 /// Options of each verb that begins a cutover.
 #[derive(Debug, clap::Args)]
 pub struct Common {
-    /// The service
+    /// Name of the service
     service: String,
-    /// Do it
+    /// Carry out the change. Without this flag, the command only shows the plan
     #[arg(long, requires = "reason")]
     yes: bool,
-    /// Only check each host, and print the plan. This is the default
+    /// Only check every host and show the plan. This is the default
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
-    /// Reason, for the audit chain
+    /// Reason for this action, which is recorded in the audit log
     #[arg(long)]
     reason: Option<String>,
-    /// Return at once; `regent database show` says how far it is
+    /// Return immediately; `regent database show` shows the progress
     #[arg(long)]
     no_wait: bool,
 }
@@ -104,25 +105,26 @@ pub struct Common {
 pub struct Restore {
     #[command(flatten)]
     common: Common,
-    /// The last moment whose commits are restored: a time, -10m, or "end" for all that there are
-    #[arg(long, value_name = "MOMENT", allow_hyphen_values = true)]
+    /// Recovery target: a timestamp, a relative time such as -10m, or "end" for all available WAL
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     to: String,
-    /// Time zone of a moment that names none
+    /// Time zone of --to, if the timestamp does not include one
     #[arg(long, value_name = "ZONE")]
     time_zone: Option<String>,
-    /// Read the archive of this other service
+    /// Restore from the archive of this other service
     #[arg(long, value_name = "SERVICE", conflicts_with = "from_delayed")]
     of: Option<String>,
-    /// Read this delayed standby, and no archive
+    /// Restore from this delayed standby instead of the archive
     #[arg(long, value_name = "INSTANCE")]
     from_delayed: Option<String>,
-    /// Follow this history, where two of them had the moment
+    /// Timeline to follow, if more than one contains the recovery target
     #[arg(long, value_name = "[SYSTEM/]NUMBER", conflicts_with = "from_delayed")]
     timeline: Option<regent_core::cutover::History>,
-    /// Begin with this backup of `regent agent backup --list`, and not with the newest clean one
+    /// Start from this base backup (see `regent agent backup --list`) instead of the newest
+    /// undamaged one
     #[arg(long, value_name = "ID", conflicts_with = "from_delayed")]
     backup: Option<String>,
-    /// Restore beside the data, list what would be lost, and remove the copy
+    /// Test the restore on a temporary copy, and list what would be lost
     #[arg(long, conflicts_with_all = ["yes", "dry_run"])]
     rehearse: bool,
 }
@@ -132,13 +134,14 @@ pub struct Restore {
 pub struct Upgrade {
     #[command(flatten)]
     common: Common,
-    /// The major version
+    /// Major version of PostgreSQL to upgrade to
     #[arg(long, value_name = "VERSION")]
     to: u32,
-    /// logical: writes pause for seconds; physical: they pause while pg_upgrade runs
+    /// Upgrade method. logical: writes pause for seconds; physical: writes pause while pg_upgrade
+    /// runs
     #[arg(long, default_value = "logical", value_parser = ["logical", "physical"])]
     way: String,
-    /// Upgrade a copy beside the data, and remove it
+    /// Test the upgrade on a temporary copy of the data
     #[arg(long, conflicts_with_all = ["yes", "dry_run"])]
     rehearse: bool,
 }
@@ -189,9 +192,11 @@ fn moment(text: &str, zone: Option<&str>) -> Outcome<Option<u64>> {
     let now = instant::now_ms();
     match text.strip_prefix('-') {
         _ if text == "end" => Ok(None),
-        Some(ago) => duration::parse_ms(ago)
-            .map(|ms| Some(now.saturating_sub(ms)))
-            .map_err(|why| CliError::usage(format!("{text:?} is no moment")).because(why)),
+        Some(ago) => {
+            duration::parse_ms(ago).map(|ms| Some(now.saturating_sub(ms))).map_err(|why| {
+                CliError::usage(format!("{text:?} is not a valid recovery target")).because(why)
+            })
+        }
         None => instant::parse(text, zone, now).map(Some).map_err(|mut error| {
             // The usual hint offers times in the future.
             error.hint = None;
@@ -211,7 +216,7 @@ async fn open(context: &Context) -> Outcome<Cluster> {
 /// The newest cutover of a service.
 pub async fn newest(cluster: &Cluster, service: &str) -> Outcome<v1::Cutover> {
     let request = v1::ShowCutoverRequest { service: service.to_owned() };
-    let answer = cluster.call("show the cutover", method::SHOW_CUTOVER, &request);
+    let answer = cluster.call("show the restore or upgrade", method::SHOW_CUTOVER, &request);
     answer
         .await?
         .cutover
@@ -235,7 +240,7 @@ async fn begin(context: &Context, common: Common, goal: Goal, rehearses: bool) -
         depth: depth.into(),
         reason: common.reason.unwrap_or_else(|| usual.to_owned()),
     };
-    let answer = cluster.call("begin the cutover", method::BEGIN_CUTOVER, &request);
+    let answer = cluster.call("start the operation", method::BEGIN_CUTOVER, &request);
     let begun = answer.await?.cutover.unwrap_or_default();
     if common.no_wait {
         show::print(context, &common.service, &begun);
@@ -243,7 +248,7 @@ async fn begin(context: &Context, common: Common, goal: Goal, rehearses: bool) -
     }
     follow(context, &cluster, &common.service, begun).await?;
     if !common.yes {
-        context.out.note("nothing was changed; --yes does it");
+        context.out.note("nothing was changed; add --yes and --reason to carry out this plan");
     }
     Ok(())
 }
@@ -257,8 +262,8 @@ async fn steer(context: &Context, service: String, id: Option<u64>, reason: Stri
     };
     let request = v1::SteerCutoverRequest { request: cluster.request(), service, id, reason };
     let (what, method) = match approves {
-        true => ("approve the cutover", method::APPROVE_CUTOVER),
-        false => ("give the cutover up", method::ABORT_CUTOVER),
+        true => ("approve the restore or upgrade", method::APPROVE_CUTOVER),
+        false => ("abort the restore or upgrade", method::ABORT_CUTOVER),
     };
     let answer = cluster.call(what, method, &request);
     show::print(context, &request.service, &answer.await?.cutover.unwrap_or_default());
@@ -286,14 +291,16 @@ async fn follow(
             Ok(next) if next.id == id => (now, heard) = (next, Instant::now()),
             Ok(_) => {
                 return Err(CliError::refused(format!(
-                    "a later cutover has followed cutover {id}"
+                    "cannot show the result of cutover {id}, because a newer restore, upgrade or \
+                     rollback has started"
                 )));
             }
             Err(error) if error.kind == Kind::Unreachable && heard.elapsed() < NODES_AWAY => {}
             Err(error) => {
-                return Err(
-                    error.hint(format!("it goes on: `regent database show {service} --wait`"))
-                );
+                return Err(error.hint(format!(
+                    "the operation continues without this command; follow it with `regent \
+                     database show {service} --wait`"
+                )));
             }
         }
     }
@@ -309,7 +316,8 @@ async fn follow(
     if show::has_swapped(&now) {
         super::wait::for_primary(context, cluster, service, OPENS_WITHIN).await?;
         context.out.note(&format!(
-            "{service} takes writes. If it has an archive, check its window in `regent status`"
+            "{service} accepts writes. If it archives WAL, check its restorable time range in \
+             `regent status`"
         ));
     }
     Ok(())

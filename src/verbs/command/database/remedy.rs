@@ -11,7 +11,7 @@ use crate::connect::Cluster;
 pub(super) async fn after_abort(cluster: &Cluster, service: &str) -> String {
     let request = ListHealthRequest { service: service.to_owned(), after: String::new() };
     // The abort is the error to report, so a failed call only makes the hint less specific.
-    let answer = cluster.call("ask for the instances", method::LIST_HEALTH, &request).await;
+    let answer = cluster.call("list the instances", method::LIST_HEALTH, &request).await;
     let health = answer.into_iter().flat_map(|it| it.services).find(|it| it.service == service);
     hint(&health.unwrap_or_default())
 }

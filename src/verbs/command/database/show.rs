@@ -26,12 +26,16 @@ pub fn headline(service: &str, it: &v1::Cutover) -> String {
     if it.state() != CutoverState::Open {
         let mut due: Vec<_> = it.due.keys().map(String::as_str).collect();
         due.sort_unstable();
-        return format!("after cutover {id}, these have yet to swap: {}", due.join(", "));
+        return format!(
+            "cutover {id} has ended, but these instances have not yet switched to the new data \
+             directory: {}",
+            due.join(", ")
+        );
     }
     if is_in(it, CutoverStage::Ask) || it.approval > 0 {
         return format!(
-            "cutover {id} waits for approvers: `regent database show {service}`, then \
-             `regent database approve {service} {id} --reason ...`"
+            "cutover {id} waits for approval: review it with `regent database show {service}`, \
+             then run `regent database approve {service} {id} --reason ...`"
         );
     }
     let mut due: Vec<_> =
@@ -62,7 +66,7 @@ pub(super) fn print(context: &Context, service: &str, it: &v1::Cutover) {
     let page = || {
         let mut lines = vec![
             format!("cutover {} of {service}: {}", it.id, it.title),
-            format!("{}; asked by {}: {}", it.state, it.by, it.reason),
+            format!("{}; requested by {}: {}", it.state, it.by, it.reason),
         ];
         let took = |(stage, took): &(&v1::CutoverStage, Option<u64>)| match took {
             Some(ms) => format!("{} {:.1} s", stage.name, *ms as f64 / 1e3),

@@ -73,7 +73,9 @@ pub async fn checkup(cluster: &Cluster, service: Option<&str>) -> Outcome<Checku
     let mut checkup = Checkup { node_count, ..Checkup::default() };
     let asked = match status.best.leader != 0 {
         true => checkup.ask_leader(cluster, service.unwrap_or_default()).await,
-        false => Err(CliError::unreachable("only a leader has the reports of agents")),
+        false => Err(CliError::unreachable(
+            "the coordinators have no leader, and only the leader receives the agents' reports",
+        )),
     };
     let mut risks = nodes::risks(&status.best, &status.views, asked.as_deref().unwrap_or_default());
     match asked {
@@ -92,7 +94,8 @@ pub async fn checkup(cluster: &Cluster, service: Option<&str>) -> Outcome<Checku
     let (cert, ca) = (&cluster.settings().cert, &cluster.settings().ca);
     risks.extend(expiry_of_file("your certificate", cert).map(ClusterRisk::CertificateExpires));
     risks.extend(
-        expiry_of_file("the authority in your CA file", ca).map(ClusterRisk::AuthorityExpires),
+        expiry_of_file("the certificate authority in your CA file", ca)
+            .map(ClusterRisk::AuthorityExpires),
     );
     checkup.findings.extend(risks.into_iter().map(|it| finding_out("", &Finding::Cluster(it))));
     checkup.findings.sort_by_cached_key(|it| {

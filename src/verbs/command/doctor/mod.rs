@@ -19,21 +19,21 @@ Examples:
   regent doctor orders --all
   regent doctor --fail-on critical --ignore frozen -o json
 
-It changes nothing. Exit codes: 0 no finding reaches --fail-on, 1 one does, 3 the services could
-not be examined.
+This command changes nothing. The exit code is 0 if no finding is as severe as --fail-on, 1 if one
+is, and 3 if the services could not be examined.
 ")]
 pub struct Args {
     /// Examine only this service, and the coordinators
     pub service: Option<String>,
-    /// Show notes too, and each finding of a long list
+    /// Also show notes, and do not shorten long lists of findings
     #[arg(long)]
     pub all: bool,
-    /// Exit with 1 for a finding of this severity or a worse one
+    /// Exit with 1 if a finding has this severity or a higher one
     #[arg(long, value_name = "SEVERITY", default_value = "warning")]
     #[arg(value_parser = PossibleValuesParser::new(Severity::ALL.map(Severity::as_str))
         .map(|word| Severity::parse(&word)))]
     pub fail_on: Severity,
-    /// Leave out the findings with these codes
+    /// Ignore the findings with these codes
     #[arg(long, value_name = "CODE", value_delimiter = ',')]
     pub ignore: Vec<String>,
 }
@@ -45,12 +45,15 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     checkup.ignore(&args.ignore);
     context.out.value(|| screen::as_json(&checkup), || screen::as_text(&checkup, args.all));
     if !checkup.is_complete {
-        return Err(CliError::unreachable("the examination is incomplete"));
+        return Err(CliError::unreachable(
+            "the result is incomplete, because the services could not be examined",
+        ));
     }
     match checkup.worst().filter(|worst| *worst >= args.fail_on) {
         None => Ok(()),
-        Some(worst) => {
-            Err(CliError::refused(format!("the worst finding has severity {}", worst.as_str())))
-        }
+        Some(worst) => Err(CliError::refused(format!(
+            "the most severe finding has severity {}",
+            worst.as_str()
+        ))),
     }
 }

@@ -39,18 +39,20 @@ fn own_risks(node: &v1::NodeStatus) -> Vec<ClusterRisk> {
     let (id, ppm) = (NodeId(node.id), node.clock_skew_ppm);
     let impaired = [
         (!node.storage_problem.is_empty()).then(|| format!("storage: {}", node.storage_problem)),
-        (node.role() == NodeRole::Quarantined).then(|| "its disk went back in time".to_owned()),
-        (ppm > RHO_ALARM_PPM).then(|| format!("its clock's rate is {ppm} ppm off a peer's")),
+        (node.role() == NodeRole::Quarantined)
+            .then(|| "its data directory has reverted to an older state".to_owned()),
+        (ppm > RHO_ALARM_PPM)
+            .then(|| format!("its clock drifts by {ppm} ppm relative to another coordinator's")),
     ];
     // Only the node knows the lifetime of a certificate, so its warning decides. Other warnings may name
     // services outside the caller's binding.
     let expiring = warnings_in(node).into_iter().filter_map(|(kind, text)| match kind {
-        WarningKind::Authority { when } => {
-            Some(ClusterRisk::AuthorityExpires(format!("the authority of the nodes {when}")))
-        }
-        WarningKind::Certificate { when } => {
-            Some(ClusterRisk::CertificateExpires(format!("the certificate of node {id} {when}")))
-        }
+        WarningKind::Authority { when } => Some(ClusterRisk::AuthorityExpires(format!(
+            "the certificate authority of the coordinators {when}"
+        ))),
+        WarningKind::Certificate { when } => Some(ClusterRisk::CertificateExpires(format!(
+            "the certificate of coordinator {id} {when}"
+        ))),
         WarningKind::PeerCertificate => Some(ClusterRisk::CertificateExpires(text.to_owned())),
         WarningKind::Condition | WarningKind::Other => None,
     });
@@ -115,8 +117,10 @@ mod tests {
         };
         let expected = |of_peer: &str| {
             [
-                CertificateExpires("the certificate of node 2 expires in 9 days".into()),
-                AuthorityExpires("the authority of the nodes expires in 9 days".into()),
+                CertificateExpires("the certificate of coordinator 2 expires in 9 days".into()),
+                AuthorityExpires(
+                    "the certificate authority of the coordinators expires in 9 days".into(),
+                ),
                 CertificateExpires(of_peer.into()),
             ]
         };

@@ -86,7 +86,7 @@ fn headline(checkup: &Checkup) -> String {
     let services = counted(checkup.services.len(), "service");
     format!(
         "Examined {services} and {}: {}.",
-        counted(checkup.node_count, "node"),
+        counted(checkup.node_count, "coordinator"),
         parts.join(", ")
     )
 }
@@ -139,7 +139,7 @@ mod tests {
     fn a_sound_fleet_takes_three_lines_and_a_common_finding_ten() {
         assert_eq!(
             as_text(&fleet(&Finding::Recovery(Readiness::PastGaps)), false),
-            "Examined 1000 services and 3 nodes: no problem found.\n\n\
+            "Examined 1000 services and 3 coordinators: no problem found.\n\n\
              Notes (--all shows them): archive_past_gap\n"
         );
         let troubled = fleet(&Finding::Recovery(Readiness::BackupsUnchecked));

@@ -34,52 +34,56 @@ const STOP_WITHIN: Duration = Duration::from_secs(10);
 Examples:
   regent election campaign billing --value db1:5432 --hold
   regent election campaign nightly --exec ./run-once.sh --verbose
-  regent election campaign billing                          ask once, keep it for one ttl
+  regent election campaign billing                          try once, and lead for one --ttl
 
-With --hold the command waits for its turn, prints the epoch, and keeps the lease until SIGTERM, SIGHUP
-or Ctrl-C (then it resigns) or until the lease is lost (then it ends with exit code 1).
+With --hold, regent waits until it wins the election, prints the epoch (a number that increases
+with every new leader), and keeps renewing the lease. It resigns on SIGTERM, SIGHUP or Ctrl-C. If
+it loses the lease, it exits with 1.
 
-With --exec it runs a command while it leads: REGENT_ELECTION, REGENT_EPOCH and REGENT_SESSION are
-in its environment. The command's whole process group is ended before the cluster could give the
-lead to another. A kill or a freeze of `regent` itself removes that protection, unless --fencer is
-given: then the kernel kills each process of the command at the end of the lease. A request that is
-already on its way can still arrive later, so let the resource check the epoch too.
-A command that fails gives exit code 1, and the error names its own status.
+With --exec, regent runs a command while it is the leader, with REGENT_ELECTION, REGENT_EPOCH and
+REGENT_SESSION in the environment. It kills the command's process group before another client can
+become the leader. If regent itself is killed or suspended, only --fencer keeps that guarantee:
+the kernel then kills all processes of the command when the lease expires. A request that the
+command has already sent can still arrive later, so the resource that it uses should check the
+epoch too. If the command fails, regent exits with 1, and the error shows the command's exit
+status.
 ")]
 pub struct Args {
     /// Name of the election
     pub election: String,
-    /// What to publish when it leads: an address, for example
+    /// Value to publish while this client is the leader, such as its address
     #[arg(long, default_value = "", hide_default_value = true)]
     pub value: String,
-    /// How long the cluster waits without a renewal
+    /// Time after which the lease expires unless it is renewed
     #[arg(long, default_value = "10s", value_parser = crate::duration::parse)]
     pub ttl: Duration,
-    /// How long this client needs to stop acting
+    /// Time that this client needs to stop its work when it loses the lease
     #[arg(long, default_value = "250ms", value_parser = crate::duration::parse)]
     pub fence_budget: Duration,
-    /// Higher goes first
+    /// Priority in the queue; the candidate with the highest priority is elected first
     #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
     pub priority: i32,
-    /// Region this client is in
+    /// Region in which this client runs
     #[arg(long, default_value = "", hide_default_value = true)]
     pub region: String,
-    /// Zone this client is in
+    /// Zone in which this client runs
     #[arg(long, default_value = "", hide_default_value = true)]
     pub zone: String,
-    /// For operators: which program this is
+    /// Description of this client, which `regent election show` displays
     #[arg(long, default_value = "regent cli", hide_default_value = true)]
     pub label: String,
-    /// Wait for the lead and keep it
+    /// Wait until this client is elected, and keep renewing the lease
     #[arg(long)]
     pub hold: bool,
     /// With --hold or --exec: stop waiting after this time
     #[arg(long, value_parser = crate::duration::parse, value_name = "DURATION")]
     pub wait: Option<Duration>,
-    /// Run the command of --exec under a fencer, which keeps its files here; needs root or CAP_SYS_ADMIN
+    /// Have the kernel kill the --exec command when the lease expires; needs root or CAP_SYS_ADMIN
+    ///
+    /// The fencer, a small process that enforces this deadline, keeps its files in DIR.
     #[arg(long, value_name = "DIR", requires = "exec")]
     pub fencer: Option<std::path::PathBuf>,
-    /// Run this command while it leads; everything that follows belongs to it
+    /// Run this command while this client is the leader; all later arguments are passed to it
     #[arg(long, num_args = 1.., allow_hyphen_values = true, value_name = "COMMAND")]
     pub exec: Vec<String>,
 }
@@ -93,7 +97,7 @@ impl Args {
 /// Runs it.
 pub async fn run(context: &Context, args: Args) -> Outcome {
     let election = ElectionName::parse(&args.election)
-        .or_usage(|| format!("{:?} is no name of an election", args.election))?;
+        .or_usage(|| format!("{:?} is not a valid election name", args.election))?;
     let cluster = Cluster::open(&context.globals)?;
     if !args.hold && args.exec.is_empty() {
         return once(context, &cluster, &args).await;
@@ -135,8 +139,10 @@ async fn once(context: &Context, cluster: &Cluster, args: &Args) -> Outcome {
             close(cluster, session, nonce).await;
             let before = queued.ahead;
             return Err(CliError::refused(format!("cannot {what}"))
-                .because(format!("another client leads, and {before} more come first"))
-                .hint("--hold waits for its turn"));
+                .because(format!(
+                    "another client is the leader, and {before} more are ahead in the queue"
+                ))
+                .hint("add --hold to wait in the queue"));
         }
         Err(error) => {
             close(cluster, session, nonce).await;
@@ -160,7 +166,8 @@ async fn once(context: &Context, cluster: &Cluster, args: &Args) -> Outcome {
         },
         || {
             format!(
-                "{} is led under epoch {} for {} ms\nsession {session}, nonce {nonce:016x}",
+                "elected leader of {} with epoch {} for {} ms\nsession {session}, nonce \
+                 {nonce:016x}",
                 args.election,
                 text::epoch(&epoch),
                 opened.ttl_ms
@@ -192,16 +199,17 @@ async fn confirm(cluster: &Cluster, session: u64, nonce: u64, epoch: &v1::Epoch)
                 Some(Renewal::Extended) => return Ok(()),
                 Some(Renewal::SessionGone | Renewal::NonceStale) => {
                     return Err(CliError::refused(format!("cannot {what}"))
-                        .because("the session ended meanwhile")
+                        .because("the session ended before the lease was confirmed")
                         .hint("use a longer --ttl"));
                 }
                 _ => {}
             },
-            Ok(Err(status)) => return Err(from_status(what, "the node", &status)),
+            Ok(Err(status)) => return Err(from_status(what, "the coordinator", &status)),
             Ok(Ok(None)) | Err(_) => {}
         }
     }
-    Err(CliError::unreachable(format!("cannot {what}")).because("no renewal was acknowledged"))
+    Err(CliError::unreachable(format!("cannot {what}"))
+        .because("the coordinators did not acknowledge any renewal of the lease"))
 }
 
 /// Best effort: what cannot be closed lapses by itself.
@@ -209,7 +217,7 @@ async fn close(cluster: &Cluster, session: u64, nonce: u64) {
     let request = v1::CloseSessionRequest { request: cluster.request(), session, nonce };
     let closed = cluster.call("close the session", method::CLOSE_SESSION, &request).await;
     if let Err(error) = closed {
-        tracing::debug!(%error, "the session was not closed; it lapses");
+        tracing::debug!(%error, "could not close the session; it will expire automatically");
     }
 }
 
@@ -241,7 +249,7 @@ async fn hold(
         won = session.campaign(election, args.value.as_bytes(), bid) => won,
         () = stop.told() => {
             end(session).await;
-            context.out.note("told to stop before the election was won");
+            context.out.note("received a stop signal before winning the election");
             return Ok(());
         }
     };
@@ -268,7 +276,8 @@ async fn hold(
             let why = result.as_ref().err().map(ToString::to_string).unwrap_or_default();
             event(context, "resigned", args, Some(&lease), &session, &why);
             if let Err(error) = lease.resign().await {
-                tracing::warn!(%error, "the cluster may not know yet; the lease lapses by itself");
+                tracing::warn!(%error,
+                    "could not confirm the resignation; the lease will expire automatically");
             }
             end(session).await;
             result
@@ -293,19 +302,21 @@ enum Ending {
 
 async fn end(session: Session) {
     if let Err(error) = session.close().await {
-        tracing::debug!(%error, "the session was not closed; it lapses");
+        tracing::debug!(%error, "could not close the session; it will expire automatically");
     }
 }
 
 fn lost(args: &Args, session: &Session) -> CliError {
     let why = match session.over() {
         Some(VoidReason::SessionGone) => "the session has expired or was closed",
-        Some(VoidReason::NonceStale) => "another start of this client owns the session",
+        Some(VoidReason::NonceStale) => "another process of this client has taken over the session",
         Some(VoidReason::ClockChanged) => "this machine was rebooted, restored or cloned",
         Some(VoidReason::IncarnationChanged) => "the coordinators were restored or recovered",
-        Some(VoidReason::ClockDiffers) => "the clock of this machine drifts against the nodes'",
+        Some(VoidReason::ClockDiffers) => {
+            "the clock of this machine drifts relative to the coordinators' clocks"
+        }
         Some(VoidReason::Closed) => "this client has closed the session",
-        None => "no renewal was acknowledged in time, or the lead was taken away",
+        None => "the coordinators did not acknowledge a renewal in time, or revoked the lease",
     };
     CliError::refused(format!("the lease of {:?} was lost", args.election))
         .because(why)
@@ -317,7 +328,7 @@ fn from_lease(what: &str, error: LeaseError) -> CliError {
         LeaseError::Call(error) => from_call(what, &error),
         LeaseError::NotWon { .. } => CliError::refused(format!("cannot {what}"))
             .caused_by(error)
-            .hint("see the present holder: `regent election show`"),
+            .hint("`regent election show` shows the current leader"),
         error => CliError::refused(format!("cannot {what}")).caused_by(error),
     }
 }
@@ -350,12 +361,20 @@ fn event(
             })
         },
         || match (name, epoch) {
-            ("held", Some(epoch)) => format!("{} is led under epoch {epoch}", args.election),
-            ("lost", Some(epoch)) => format!("{} is lost (epoch {epoch}): {why}", args.election),
+            ("held", Some(epoch)) => {
+                format!("elected leader of {} with epoch {epoch}", args.election)
+            }
+            ("lost", Some(epoch)) => {
+                format!("lost the leadership of {} (epoch {epoch}): {why}", args.election)
+            }
             ("resigned", Some(epoch)) => {
                 format!("resigned from {} (epoch {epoch})", args.election)
             }
-            _ => format!("waiting for {} with session {}", args.election, session.id()),
+            _ => format!(
+                "waiting to be elected leader of {} (session {})",
+                args.election,
+                session.id()
+            ),
         },
     );
 }

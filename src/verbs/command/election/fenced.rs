@@ -53,7 +53,8 @@ impl Fenced {
         let (dir, lock) =
             (dir.canonicalize().or_usage(unusable)?, File::open(dir).or_usage(unusable)?);
         if lock.try_lock().is_err() {
-            return Err(CliError::refused(unusable()).because("another campaign uses it"));
+            return Err(CliError::refused(unusable())
+                .because("another `regent election campaign` is using this directory"));
         }
         let (state_dir, agent) =
             (dir.join("campaign-fencer"), AgentId { boot_count: 1, nonce: Nonce(1) });
@@ -66,8 +67,8 @@ impl Fenced {
             (Stage::Launch, vec!["fencer".into()], state_dir.join("output"));
         let options =
             Options { stage, state_dir, verb, user: None, weak: None, log: None, watchdog: None };
-        let program =
-            std::env::current_exe().or_internal(|| "cannot find this program".to_owned())?;
+        let program = std::env::current_exe()
+            .or_internal(|| "cannot find the path of the regent executable".to_owned())?;
         let fencer =
             Fencer::launch(&LaunchOptions { program, options, agent }).or_usage(unusable)?;
         let mut fenced = Self { fencer, output, _lock: lock };
@@ -76,9 +77,14 @@ impl Fenced {
         fenced.fencer.set_answer_within(END_WITHIN);
         let status = fenced.fencer.status().or_internal(unusable)?;
         if status.protection != Protection::Namespace || status.kernel.is_none() {
-            return Err(CliError::refused("cannot fence the command")
-                .because("the fencer has no PID namespace with a deadline in the kernel")
-                .hint("run as root, or with the ambient capability CAP_SYS_ADMIN"));
+            return Err(CliError::refused(
+                "cannot guarantee that the command is killed when the lease expires",
+            )
+            .because(
+                "the fencer could not set up a PID namespace with a deadline that the kernel \
+                 enforces",
+            )
+            .hint("run as root, or with the ambient capability CAP_SYS_ADMIN"));
         }
         mkfifoat(CWD, &fenced.output, Mode::RUSR | Mode::WUSR).or_internal(unusable)?;
         Ok(fenced)

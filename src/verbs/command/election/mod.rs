@@ -18,51 +18,52 @@ use crate::render::{json, text};
 /// The verbs.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Campaign for the lead, hold it, and resign when told to stop
+    /// Try to become the leader of an election, and optionally run a command while leading
     Campaign(campaign::Args),
-    /// Show every change of an election, or of all
+    /// Print every change of one election, or of all elections, as it happens
     Observe(observe::Args),
     /// Make a session resign as leader, or leave the queue
     #[command(after_help = "\
-Session, nonce and epoch are what `regent election campaign -o json` printed. With --epoch a lead
-that the session has won since is left alone. A holder that runs in another terminal resigns by
-itself on SIGTERM or Ctrl-C.
+Take the session, nonce and epoch from the output of `regent election campaign -o json`. With
+--epoch, the session does not resign if it has been elected again since that epoch. A `campaign`
+that is still running resigns automatically on SIGTERM or Ctrl-C.
 ")]
     Resign {
         /// Name of the election
         election: String,
-        /// Its session
+        /// ID of the session that resigns
         #[arg(long)]
         session: u64,
-        /// The session's nonce, in hexadecimal
+        /// Nonce of the session (the random number that `campaign` printed), in hexadecimal
         #[arg(long, value_parser = parse_nonce)]
         nonce: u64,
-        /// Resign under this epoch only, as INCARNATION.REVISION
+        /// Resign only if the session leads with this epoch, such as 1.1043
         #[arg(long, value_parser = parse_epoch)]
         epoch: Option<v1::Epoch>,
     },
-    /// Show one election: holder, epoch, queue
+    /// Show the leader, the epoch and the waiting candidates of an election
     Show {
-        /// Its name
+        /// Name of the election
         election: String,
         #[command(flatten)]
         read: Read,
     },
     /// List elections
     List {
-        /// Only elections whose name begins with this
+        /// List only the elections whose name starts with this prefix
         #[arg(default_value = "", hide_default_value = true)]
         prefix: String,
         #[command(flatten)]
         read: Read,
     },
-    /// Set the place where the leader of an election should preferably be
+    /// Set the preferred region or zone for the leader of an election
     Prefer(prefer::Prefer),
-    /// Remove an election that has no holder and no queue
+    /// Delete an election that has no leader and no waiting candidates
     Delete(prefer::Delete),
-    /// Publish a value under the epoch of the holder
+    /// Change the value that the leader of an election publishes
     #[command(after_help = "\
-Refused when the epoch is not in force any more: that is what epochs are for.
+The command fails if the epoch is no longer current, so a former leader cannot overwrite the
+value.
 
 Example:
   regent election proclaim billing --session 1042 --epoch 1.1043 --value db2:5432
@@ -70,13 +71,13 @@ Example:
     Proclaim {
         /// Name of the election
         election: String,
-        /// The session that holds it
+        /// ID of the leader's session
         #[arg(long)]
         session: u64,
-        /// Its epoch, as INCARNATION.REVISION
+        /// Epoch of the leader, such as 1.1043
         #[arg(long, value_parser = parse_epoch)]
         epoch: v1::Epoch,
-        /// What to publish
+        /// Value to publish
         #[arg(long)]
         value: String,
     },
@@ -85,7 +86,7 @@ Example:
 /// How fresh an answer must be.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Read {
-    /// Accept an answer that is at most this old; default: linearizable
+    /// Accept data that is up to this old; default: always read the latest state (linearizable)
     #[arg(long, value_parser = crate::duration::parse, value_name = "DURATION")]
     pub max_age: Option<std::time::Duration>,
 }
@@ -99,14 +100,15 @@ impl Read {
 
 fn parse_nonce(text: &str) -> Result<u64, String> {
     u64::from_str_radix(text, 16)
-        .map_err(|_| format!("{text:?} is no nonce; it is up to 16 hexadecimal digits"))
+        .map_err(|_| format!("{text:?} is not a valid nonce; write up to 16 hexadecimal digits"))
 }
 
 fn parse_epoch(text: &str) -> Result<v1::Epoch, String> {
     let parsed = text.split_once('.').and_then(|(incarnation, revision)| {
         Some(v1::Epoch { incarnation: incarnation.parse().ok()?, revision: revision.parse().ok()? })
     });
-    parsed.ok_or_else(|| format!("{text:?} is no epoch; write <incarnation>.<revision>, as 1.1043"))
+    parsed.ok_or_else(|| format!(
+        "{text:?} is not a valid epoch; write two numbers with a dot between them, such as 1.1043"))
 }
 
 /// Runs one of them.
@@ -167,12 +169,12 @@ async fn proclaim(
         value: value.into_bytes().into(),
     };
     let answer = cluster
-        .call(&format!("proclaim a value in {election:?}"), method::PROCLAIM, &request)
+        .call(&format!("publish a value in {election:?}"), method::PROCLAIM, &request)
         .await?;
     let revision = answer.stamp.map(|stamp| stamp.revision).unwrap_or_default();
     context.out.value(
         || json!({ "election": election, "stamp": json::stamp(&answer.stamp) }),
-        || format!("proclaimed in {election} at revision {revision}"),
+        || format!("published the value in {election} at revision {revision}"),
     );
     Ok(())
 }
@@ -185,7 +187,7 @@ async fn show(context: &Context, election: String, read: Read) -> Outcome {
     let Some(row) = answer.election else {
         return Err(CliError::refused(format!("cannot show election {election:?}"))
             .because("there is no such election")
-            .hint("`regent election list` shows those there are"));
+            .hint("`regent election list` lists the existing elections"));
     };
     context.out.value(
         || json!({ "stamp": json::stamp(&answer.stamp), "election": json::election(&row) }),
@@ -204,12 +206,16 @@ fn as_text(row: &v1::Election) -> String {
             head.pair("label", &holder.label);
             head.pair("where", text::locality(&holder.locality));
             head.pair(
-                "acts",
-                if holder.confirmed { "yes" } else { "not yet: no renewal named its epoch" },
+                "active",
+                if holder.confirmed {
+                    "yes"
+                } else {
+                    "not yet: the holder has not confirmed its lease"
+                },
             );
             head.pair("value", text::value(&holder.value));
         }
-        None => head.pair("holder", "none, as far as this node may say"),
+        None => head.pair("holder", "none that this coordinator can confirm"),
     }
     head.pair("preferred", text::locality(&row.preferred));
     if row.queue.is_empty() {
@@ -217,7 +223,7 @@ fn as_text(row: &v1::Election) -> String {
         return head.to_string();
     }
     let mut queue =
-        Table::new(["waits", "session", "owner", "priority", "where", "since"]).fitted();
+        Table::new(["position", "session", "owner", "priority", "where", "since"]).fitted();
     for (at, candidate) in row.queue.iter().enumerate() {
         queue.row([
             (at + 1).to_string(),

@@ -20,17 +20,17 @@ use crate::render::{json, text};
 Examples:
   regent election observe billing
   regent election observe --prefix team-a/ -o json
-  regent election observe                        all of them
+  regent election observe                        all elections
 
-A connection that breaks is taken up again at another node, without a gap.
+If the connection breaks, the command reconnects to another coordinator without missing a change.
 ")]
 pub struct Args {
-    /// Name of the election; default without --prefix: all
+    /// Name of the election; default: all elections, unless --prefix is given
     pub election: Option<String>,
-    /// All elections whose name begins with this
+    /// Observe all elections whose name starts with this prefix
     #[arg(long, conflicts_with = "election")]
     pub prefix: Option<String>,
-    /// End after so many changes (those of the snapshot do not count)
+    /// Exit after this many changes, not counting the initial snapshot
     #[arg(long, value_name = "N")]
     pub changes: Option<u64>,
 }
@@ -59,7 +59,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         |step| {
             match step {
                 Step::Begin { why } if !why.is_empty() => {
-                    let text = format!("the watch starts again with a snapshot: {why}");
+                    let text = format!("the watch restarts from the current state: {why}");
                     context.out.value(|| json!({ "event": "restarted", "why": why }), || text);
                 }
                 Step::Message(message, snapshot) => {
@@ -106,13 +106,13 @@ fn print(context: &Context, change: &v1::ElectionChange, snapshot: bool) {
                 None => "deleted".to_owned(),
                 Some(row) => match &row.holder {
                     Some(holder) => format!(
-                        "{} leads under {}{} value {:?}",
+                        "{} is the leader with epoch {}{}, value {:?}",
                         holder.owner,
                         holder.epoch.as_ref().map(text::epoch).unwrap_or_default(),
-                        if holder.confirmed { "" } else { " (does not act yet)" },
+                        if holder.confirmed { "" } else { " (lease not yet confirmed)" },
                         text::value(&holder.value),
                     ),
-                    None => format!("no holder, {} wait", row.queue.len()),
+                    None => format!("no holder, {} waiting", row.queue.len()),
                 },
             };
             let mark = if snapshot { "=" } else { ">" };

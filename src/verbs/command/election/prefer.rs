@@ -12,8 +12,9 @@ use crate::render::{json, text};
 /// Options of `election prefer`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Among candidates of the highest priority, one at the preferred place goes first. A holder is never
-displaced: this decides which client is next. Without --zone and --region no place is preferred.
+Among the candidates with the highest priority, one in the preferred location is elected first.
+The preference affects only the next election: it never replaces the current leader. Omit both
+--zone and --region to remove the preference.
 
 Example:
   regent election prefer billing --region eu --zone eu-1
@@ -27,7 +28,7 @@ pub struct Prefer {
     /// Preferred region
     #[arg(long, default_value = "", hide_default_value = true)]
     pub region: String,
-    /// Only if the row was last changed at this revision
+    /// Proceed only if the election was last changed at this revision
     #[arg(long, value_name = "REVISION")]
     pub expect_revision: Option<u64>,
 }
@@ -35,13 +36,13 @@ pub struct Prefer {
 /// Options of `election delete`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Epochs of a new election of the same name are higher than all before: a resource that has seen the
-old ones needs no reset.
+If an election with the same name is created later, its epochs are higher than all earlier ones. A
+resource that checks epochs therefore needs no reset.
 ")]
 pub struct Delete {
-    /// Its name
+    /// Name of the election
     pub election: String,
-    /// Only if the row was last changed at this revision
+    /// Proceed only if the election was last changed at this revision
     #[arg(long, value_name = "REVISION")]
     pub expect_revision: Option<u64>,
 }
@@ -68,8 +69,8 @@ pub async fn prefer(context: &Context, args: Prefer) -> Outcome {
     context.out.value(
         || json!({ "election": election, "preferred": place, "stamp": json::stamp(&answer.stamp) }),
         || match place.is_empty() {
-            true => format!("{election} prefers no place"),
-            false => format!("{election} prefers {place}"),
+            true => format!("{election} has no preferred location"),
+            false => format!("{election} prefers a leader in {place}"),
         },
     );
     Ok(())

@@ -90,11 +90,17 @@ fn why_needed(area: &Area, Answers { spec, role, .. }: &Answers) -> Option<Strin
         spec.instances.iter().any(|one| one.name.as_str() == name && area.holds(&one.locality))
     };
     if is_there(&role.holder) {
-        return Some(format!("service {name}: its primary {} is there", role.holder));
+        return Some(format!("service {name}: its primary {} is still in this area", role.holder));
     }
     let v1::SyncSet { members, k, .. } = role.set.as_ref()?;
     let is_short = members.iter().filter(|member| !is_there(member)).count() < *k as usize;
-    is_short.then(|| format!("service {name}: its commits wait for {k} of {}", members.join(", ")))
+    is_short.then(|| {
+        format!(
+            "service {name}: its commits wait for {k} of {}, and too few of these standbys are \
+             outside this area",
+            members.join(", ")
+        )
+    })
 }
 
 /// Hands the leadership to a node outside. Without the right to do that, the last lines name the leader.
@@ -102,7 +108,7 @@ async fn lead(context: &Context, cluster: &Cluster, to: u64) {
     let request = v1::TransferLeaderRequest { to };
     let moved = cluster.call_once("transfer the leadership", method::TRANSFER_LEADER, &request);
     match moved.await {
-        Ok(answer) => context.out.note(&format!("node {} leads now", answer.leader)),
+        Ok(answer) => context.out.note(&format!("coordinator {} is now the leader", answer.leader)),
         Err(error) => context.out.note(&error.to_string()),
     }
 }
@@ -118,7 +124,8 @@ async fn look(cluster: &Cluster) -> Outcome<Vec<Answers>> {
     })?;
     let mut known = Vec::new();
     for service in services::all(cluster, &read).await?.services {
-        let service = service_in(service).or_internal(|| "an answer cannot be read".to_owned())?;
+        let service = service_in(service)
+            .or_internal(|| "cannot decode the coordinator's response".to_owned())?;
         let at = roles.iter().position(|role| role.service == service.spec.name.as_str());
         let role = at.map(|at| roles.swap_remove(at));
         known.push(Answers { spec: service.spec, role, last: None });
@@ -143,7 +150,8 @@ async fn look(cluster: &Cluster) -> Outcome<Vec<Answers>> {
 
 /// The voters, the most current one first.
 pub async fn voters(cluster: &Cluster) -> Outcome<Vec<Voter>> {
-    let answer = cluster.call("list the nodes", method::LIST_MEMBERS, &v1::ListMembersRequest {});
+    let answer =
+        cluster.call("list the coordinators", method::LIST_MEMBERS, &v1::ListMembersRequest {});
     let mut members = answer.await?.members;
     members.sort_by_key(|member| member.behind.unwrap_or(u64::MAX));
     let voters = members.into_iter().filter(|member| member.voter).map(|member| {

@@ -35,21 +35,24 @@ Examples:
   regent evacuate --region eu --zone a --reason 'new power supply'
   regent evacuate --region eu --allow-failover --reason fire
 
-Each primary there moves by a switchover that loses nothing: one of the last tier first, then tier 0 and
-the others. If one fails, no other is begun. Run it again to go on. The end says whether the area may be
-switched off. The nodes go on if this command is interrupted; `regent moves abort` stops them.
+Regent moves every primary out of the region or zone with a switchover, which loses no commits. It
+tries one service of the least important tier first, then tier 0, and then the other tiers. If a
+switchover fails, no further one starts: fix the cause, and run the command again to continue. At
+the end, the command reports whether the region or zone can be powered off.
+
+The evacuation continues if you interrupt this command. To stop it, run `regent moves abort`.
 ")]
 pub struct Evacuate {
     #[command(flatten)]
     area: AreaArgs,
-    /// Region to move to; default: the nearest instance outside
+    /// Region to move the primaries to; default: the nearest instance outside the evacuated area
     #[arg(long = "to-region", alias = "to", value_name = "REGION")]
     #[arg(default_value = "", hide_default_value = true)]
     to: String,
-    /// Fail over where the primary is silent. Approvers are asked before anything is lost
+    /// Fail over if a primary is unreachable. A loss above the service's loss bound needs approval
     #[arg(long = "allow-failover", alias = "forced")]
     forced: bool,
-    /// Begin during a freeze too
+    /// Start even during a change freeze
     #[arg(long, alias = "override", requires = "forced")]
     override_freeze: bool,
     #[command(flatten)]
@@ -63,8 +66,8 @@ Examples:
   regent failback --region eu --dry-run
   regent failback --region eu --reason 'storm is over'
 
-Name the same area as in the evacuation. Services that an operator or a failover has moved since
-stay where they are.
+A failback moves primaries back after an evacuation. Specify the same region or zone as for the
+evacuation. Services that an operator or a failover has moved since then stay where they are.
 ")]
 pub struct Failback {
     #[command(flatten)]
@@ -75,26 +78,26 @@ pub struct Failback {
 
 #[derive(Debug, clap::Args)]
 struct AreaArgs {
-    /// Region
+    /// Region to evacuate, or to fail back to
     #[arg(long, required_unless_present = "zone", default_value = "", hide_default_value = true)]
     region: String,
-    /// Zone
+    /// Zone to evacuate, or to fail back to
     #[arg(long, default_value = "", hide_default_value = true)]
     zone: String,
 }
 
 #[derive(Debug, clap::Args)]
 struct How {
-    /// Show what would move and what cannot, and change nothing
+    /// Show which primaries would move and which cannot, without changing anything
     #[arg(long)]
     dry_run: bool,
     /// With --dry-run: exit with 1 if a service cannot move
     #[arg(long, requires = "dry_run")]
     check: bool,
-    /// Services that move at the same time, each to another host
+    /// Maximum number of primaries that move at the same time, each to a different host
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=64))]
     parallel: u8,
-    /// Reason, for the audit chain
+    /// Reason for this action, which is recorded in the audit log
     #[arg(
         long,
         required_unless_present = "dry_run",
@@ -168,13 +171,15 @@ async fn go(context: &Context, wish: &Wish, mode: Mode, override_freeze: bool) -
     }
     let id = moves::begin(&cluster, wish, override_freeze).await?.id;
     context.out.note(&format!(
-        "move {id} runs, also without this command; `regent moves abort {id}` stops it"
+        "move {id} has started, and continues if you interrupt this command; `regent moves abort \
+         {id}` stops it"
     ));
     let ended = follow(context, &cluster, id).await?;
     let moved = match has_moved_all(&ended) {
         true => Ok(()),
-        false => Err(CliError::refused(ended.end.clone())
-            .hint(format!("see `regent moves show {id}`, and run it again"))),
+        false => Err(CliError::refused(ended.end.clone()).hint(format!(
+            "see `regent moves show {id}`, fix the cause, and run this command again"
+        ))),
     };
     end(context, &cluster, wish, &ended.left, moved).await
 }
@@ -201,8 +206,8 @@ fn show_plan(context: &Context, wish: &Wish, steps: &[v1::MoveStep], mode: Mode)
 fn empty_plan(kind: MoveKind, area: &Area) -> String {
     match kind {
         MoveKind::Failback => format!(
-            "no further service has to return to {area}\n\
-             hint: name the same area as in the evacuation; `regent moves list` shows it"
+            "no further service has to return to {area}\nhint: specify the same area as in the \
+             evacuation; `regent moves list` shows it"
         ),
         MoveKind::Planned | MoveKind::Forced => {
             format!("no further service has to leave {area}; an earlier run may have moved some")
@@ -216,8 +221,11 @@ fn obstacles(steps: &[v1::MoveStep], mode: Mode) -> Outcome<Option<String>> {
     let what = format!("{blocked} of {} services cannot move", steps.len());
     match (blocked, mode) {
         (0, _) | (_, Mode::Run) => Ok(None),
-        (_, Mode::DryRun) => Ok(Some(format!("warning: {what}; with --check the exit code is 1"))),
-        (_, Mode::Check) => Err(CliError::refused(what).hint("the plan names each obstacle")),
+        (_, Mode::DryRun) => {
+            Ok(Some(format!("warning: {what}; add --check to exit with 1 in this case")))
+        }
+        (_, Mode::Check) => Err(CliError::refused(what)
+            .hint("the OBSTACLE column of the plan shows the reason for each service")),
     }
 }
 
@@ -233,9 +241,15 @@ async fn follow(context: &Context, cluster: &Cluster, id: u64) -> Outcome<v1::Mo
                     format!("{} is primary after {:.1} s", step.to, begun.elapsed().as_secs_f64())
                 }
                 StepProgress::Asking => {
-                    format!("it may lose {}; see `regent moves approve --help`", moves::loss(step))
+                    format!(
+                        "the failover waits for approval, because it may lose writes ({}); see \
+                         `regent moves approve --help`",
+                        moves::loss(step)
+                    )
                 }
-                StepProgress::Failed => "it did not move; see `regent operations show`".to_owned(),
+                StepProgress::Failed => {
+                    "the primary did not move; see `regent operations show`".to_owned()
+                }
                 _ => continue,
             };
             if told.insert(step.service.clone(), step.progress.clone()).as_ref()
@@ -272,11 +286,13 @@ async fn end(
     let (area, voters) = (&wish.area, by_client::voters(cluster).await?);
     let (outside, all) =
         (voters.iter().filter(|one| !area.holds(&one.place)).count(), voters.len());
-    let free = "no primary, no needed standby, no leader";
+    let free = "it has no primary, no required standby and no leading coordinator";
     context.out.value(
         || json!({ "area": area.to_string(), "may_be_switched_off": left.is_empty(), "left": left }),
         || match left {
-            [] => format!("{area} may be switched off: {free}; {outside} of {all} voters are outside"),
+            [] => format!(
+                "{area} may be switched off: {free}; {outside} of {all} voting coordinators are \
+                 outside it"),
             left => format!("{area} is still needed:\n  {}", left.join("\n  ")),
         },
     );
@@ -284,7 +300,7 @@ async fn end(
     if left.is_empty() {
         Ok(())
     } else {
-        Err(CliError::refused(format!("{area} may not be switched off yet")))
+        Err(CliError::refused(format!("{area} is still needed, so it may not be switched off yet")))
     }
 }
 

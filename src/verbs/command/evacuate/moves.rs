@@ -18,36 +18,36 @@ use crate::render::{question, text};
 /// The verbs of `moves`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// List evacuations and failbacks, and which areas are closed
+    /// List evacuations and failbacks, and the evacuated (closed) areas that failovers avoid
     List,
-    /// Show each service of a move, and what still depends on its area
+    /// Show the progress of an evacuation or failback, and what still depends on its area
     Show {
-        /// Number of the move
+        /// Number of the evacuation or failback, as `regent moves list` shows it
         id: u64,
     },
-    /// Try again what has not moved
+    /// Retry the services whose primary has not moved yet
     Resume {
-        /// Number of the move
+        /// Number of the evacuation or failback, as `regent moves list` shows it
         id: u64,
     },
-    /// Leave one service where it is
+    /// Exclude one service from an evacuation or failback, so that its primary stays where it is
     Skip {
         #[command(flatten)]
         which: Which,
-        /// The service
+        /// Name of the service
         service: String,
     },
-    /// Move no further service, and open the area again. Nothing moves back
+    /// Stop moving primaries, and allow them in the area again. Moved primaries do not return
     Abort(Which),
-    /// Approve all failovers of an evacuation whose loss is within a ceiling
+    /// Approve all failovers of an evacuation whose possible data loss is within --max-loss
     Approve {
         #[command(flatten)]
         which: Which,
-        /// The most that a service of each tier may lose, such as 0=95s,1=5m,2=any
+        /// Maximum data loss for each service tier, as a time span, such as 0=95s,1=5m,2=any
         #[arg(long, value_name = "TIER=TIME,...", required = true)]
         #[arg(value_delimiter = ',', value_parser = ceiling)]
         max_loss: Vec<(u32, u64)>,
-        /// Do not wait for proof that the old primaries have stopped
+        /// Promote without proof that the old primaries have stopped, at the risk of split brain
         #[arg(long)]
         unproven_fence: bool,
     },
@@ -56,16 +56,16 @@ pub enum Verb {
 /// A move that is acted on.
 #[derive(Debug, clap::Args)]
 pub struct Which {
-    /// Number of the move
+    /// Number of the evacuation or failback, as `regent moves list` shows it
     id: u64,
-    /// Reason, for the audit chain
+    /// Reason for this action, which is recorded in the audit log
     #[arg(long)]
     reason: String,
 }
 
 fn ceiling(text: &str) -> Result<(u32, u64), String> {
     let (tier, time) = text.split_once('=').ok_or("write a tier and a time, such as 1=95s")?;
-    let tier = tier.parse().map_err(|_| format!("{tier:?} is no tier"))?;
+    let tier = tier.parse().map_err(|_| format!("{tier:?} is not a valid tier number"))?;
     match time {
         "any" => Ok((tier, u64::MAX)),
         time => Ok((tier, duration::parse_ms(time)?)),
@@ -80,13 +80,13 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
         Verb::Show { id } => show(cluster, id).await?,
         Verb::Resume { id } => {
             let wish = wish_in(show(cluster, id).await?.wish)
-                .or_internal(|| "an answer cannot be read".to_owned())?;
+                .or_internal(|| "cannot decode the coordinator's response".to_owned())?;
             return super::go(context, &wish, super::Mode::Run, false).await;
         }
         Verb::Skip { which: Which { id, reason }, service } => {
             let request =
                 v1::SkipServiceRequest { request: cluster.request(), id, service, reason };
-            let answer = cluster.call("leave the service out", method::SKIP_SERVICE, &request);
+            let answer = cluster.call("skip the service", method::SKIP_SERVICE, &request);
             answer.await?.state.unwrap_or_default()
         }
         Verb::Abort(Which { id, reason }) => {
@@ -127,7 +127,7 @@ pub(super) async fn begin(
         wish: Some(wish_out(wish)),
         override_freeze,
     };
-    let answer = cluster.call("begin the move", method::BEGIN_MOVE, &request);
+    let answer = cluster.call("start the move", method::BEGIN_MOVE, &request);
     Ok(answer.await?.state.unwrap_or_default())
 }
 
@@ -151,20 +151,27 @@ async fn approve(context: &Context, cluster: &Cluster, request: v1::ApproveMoveR
     let v1::ApproveMoveResponse { approved, refused, .. } = answer.await?;
     if approved.is_empty() && refused.is_empty() {
         return Err(CliError::refused(format!("move {} has no open approval request", request.id))
-            .hint("`regent moves show` says how far each service is"));
+            .hint("`regent moves show` shows the progress of each service"));
     }
     context.out.value(
         || json!({ "approved": approved, "refused": refused }),
-        || format!("{} services have your yes: [{}]", approved.len(), approved.join(", ")),
+        || {
+            format!(
+                "you approved the failover of {} services: [{}]",
+                approved.len(),
+                approved.join(", ")
+            )
+        },
     );
     if refused.is_empty() {
         return Ok(());
     }
-    let error = CliError::refused(format!("{} services did not get it", refused.len()));
+    let error =
+        CliError::refused(format!("the failover of {} services was not approved", refused.len()));
     let error = refused
         .iter()
         .fold(error, |error, (service, why)| error.because(format!("{service}: {why}")));
-    Err(error.hint("answer each of them alone: `regent approvals show SERVICE`"))
+    Err(error.hint("review and answer these requests one by one: `regent approvals show SERVICE`"))
 }
 
 fn kind_and_area(seen: &v1::Move) -> (String, String) {
@@ -228,7 +235,7 @@ pub(super) fn steps_json(steps: &[v1::MoveStep]) -> Vec<Value> {
 /// What a step may lose, for people.
 pub(super) fn loss(step: &v1::MoveStep) -> String {
     let Some(asked) = &step.approval else {
-        return if step.forced { "within loss_bound, or asked" } else { "none" }.to_owned();
+        return if step.forced { "within loss_bound, or as approved" } else { "none" }.to_owned();
     };
     let time = |ms: Option<u64>| ms.map_or("an unknown time".to_owned(), duration::human);
     let likely = asked.terms.as_ref().and_then(|terms| terms.likely_ms);

@@ -66,10 +66,10 @@ pub async fn all(
     match failed {
         None if stay == 0 => Ok(()),
         None => Err(CliError::refused(format!("{} cannot move", count(stay as u64, "service")))
-            .hint("remove the obstacles, and run it again")),
+            .hint("fix the obstacles that the plan shows, and run this command again")),
         Some(service) => Err(CliError::refused(format!("{service} did not move"))
-            .because(format!("{} moved, {} not begun", count(moved, "service"), waiting.len()))
-            .hint("see `regent operations show`, and run it again")),
+            .because(format!("{} moved, {} not started", count(moved, "service"), waiting.len()))
+            .hint("see `regent operations show`, fix the cause, and run this command again")),
     }
 }
 
@@ -98,7 +98,7 @@ async fn one(cluster: &Cluster, step: &Step, to: &str, reason: &str) -> Outcome<
         }
         sleep(LOOK_AGAIN).await;
     }
-    Err(CliError::unreachable(format!("operation {id} is not over after {OVER_WITHIN:?}")))
+    Err(CliError::unreachable(format!("operation {id} has not finished after {OVER_WITHIN:?}")))
 }
 
 /// An operation of a service, if it is still kept.

@@ -35,20 +35,20 @@ const KINDS: [&str; 15] = [
 /// The verbs of `operations`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// List failovers, switchovers, restarts, moves, drills, restores, upgrades and hand-overs
+    /// List operations, such as failovers, switchovers, restarts, evacuations, drills and restores
     #[command(after_help = "\
 Examples:
   regent operations list --open
   regent operations list orders --kind failover,switchover
 ")]
     List {
-        /// Only of this service; default: of all
+        /// Show only the operations of this service; default: all services
         #[arg(default_value = "", hide_default_value = true)]
         service: String,
-        /// Only those that are under way
+        /// Show only the operations that are in progress
         #[arg(long)]
         open: bool,
-        /// Only of these kinds
+        /// Show only these kinds of operation, such as failover,switchover
         #[arg(long, value_delimiter = ',', value_parser = KINDS, hide_possible_values = true)]
         kind: Vec<String>,
         #[command(flatten)]
@@ -64,35 +64,40 @@ Examples:
         #[command(flatten)]
         read: Read,
     },
-    /// Show each stage of each operation as it begins, and the role of a service
+    /// Print the stages of operations as they start, and the changes of a service's primary
     Watch {
-        /// Only of this service; default: of all
+        /// Show only the operations of this service; default: all services
         #[arg(default_value = "", hide_default_value = true)]
         service: String,
     },
-    /// Abort an operation of any kind, as long as it can go back
+    /// Abort an operation, unless it has passed the point of no return
     Abort {
         /// The service, or the number of an operation
         service: String,
-        /// Number of the operation; default: the restart, reload, reinit and role change that are under
-        /// way, or else the only open operation
+        /// Number of the operation; default: the one in progress
+        ///
+        /// Without a number, the command aborts the service's running restart, reload or reinit,
+        /// and its running failover or switchover. If there is none, it aborts the service's only
+        /// open operation.
         #[arg(default_value_t = 0, hide_default_value = true)]
         operation: u64,
-        /// Reason, for the audit chain
+        /// Reason for this action, which is recorded in the audit log
         #[arg(long)]
         reason: String,
     },
-    /// End a problem that a failover has left open: its lost commits, or its waived fence
+    /// Clear the problem that a failover left in `regent status`: lost commits, or an old primary
+    /// that may still run
     Acknowledge {
         /// The service, or the number of a failover
         service: String,
-        /// Number of the failover; default: each one of the service
+        /// Number of the failover; default: all failovers of the service
         #[arg(default_value_t = 0, hide_default_value = true)]
         operation: u64,
-        /// Confirm that the old primary runs no more. Without this flag, acknowledge the lost commits
+        /// Confirm that the old primary has stopped. Without this flag, you acknowledge the lost
+        /// commits
         #[arg(long)]
         primary_is_gone: bool,
-        /// Reason, for the audit chain
+        /// Reason for this action, which is recorded in the audit log
         #[arg(long)]
         reason: String,
     },
@@ -142,11 +147,15 @@ async fn acknowledge(
     let answer =
         cluster.call("acknowledge the failover", method::ACKNOWLEDGE_FAILOVER, request).await?;
     let text = match (answer.changed, request.primary_is_gone) {
-        (true, true) => "the old primary counts as gone",
+        (true, true) => "the old primary is now recorded as stopped",
         (true, false) => "the loss is acknowledged",
-        (false, true) => "no such waived fence is open; nothing was changed",
+        (false, true) => {
+            "no matching failover is waiting for confirmation that its old primary has stopped; \
+             nothing was changed"
+        }
         (false, false) => {
-            "no such loss is open; nothing was changed. A waived fence needs --primary-is-gone"
+            "no matching failover has an unacknowledged loss; nothing was changed. To confirm \
+             that an old primary has stopped, add --primary-is-gone"
         }
     };
     let service = &request.service;
@@ -215,7 +224,7 @@ fn only_open<'a>(service: &str, open: &'a [v1::Operation]) -> Outcome<Option<&'a
             let names: Vec<_> = open.iter().map(|row| format!("{} {}", row.kind, row.id)).collect();
             Err(CliError::usage(format!("{service} has several open operations"))
                 .because(names.join(", "))
-                .hint("name the number of one"))
+                .hint("specify the number of the operation to abort"))
         }
     }
 }
@@ -246,7 +255,7 @@ async fn abort(
         None if operation != 0 && open.iter().all(|row| row.id != operation) => {
             format!("operation {operation}")
         }
-        None => format!("the role change of {service}"),
+        None => format!("the failover or switchover of {service}"),
     };
     let operation = named.map_or(operation, |row| row.id);
     let id = named.or_else(|| open.iter().rfind(|row| role::is_role_change(row))).map(|row| row.id);
@@ -262,9 +271,10 @@ async fn abort(
         Err(_) if was_work => {
             let open = fetch(cluster, &service, Some(u64::MAX), None).await?.operations;
             for row in open.iter().filter(|row| !row.over && role::is_role_change(row)) {
-                context
-                    .out
-                    .note(&format!("{} {} could not be aborted, and goes on", row.kind, row.id));
+                context.out.note(&format!(
+                    "{} {} could not be aborted, and is still running",
+                    row.kind, row.id
+                ));
             }
             return Ok(());
         }

@@ -44,7 +44,7 @@ async fn poll(
             // A watch outlasts a time without a leader.
             Err(error) if since.is_some() && error.kind == Kind::Unreachable => {
                 if !std::mem::replace(&mut is_cut_off, true) {
-                    context.out.note("warning: no leader answers; the watch keeps trying");
+                    context.out.note("warning: the leading coordinator is unreachable; retrying");
                 }
                 tokio::time::sleep(POLL).await;
                 continue;

@@ -45,12 +45,13 @@ pub async fn declare(
         || match (dry_run, changed) {
             (true, true) => format!("{name} would change; nothing was changed"),
             (false, true) => format!("{name} is declared at revision {revision}"),
-            (_, false) => format!("{name} was declared so already (revision {revision})"),
+            (_, false) => format!("{name} already matches this declaration (revision {revision})"),
         },
     );
     if !dry_run && pairs.iter().flat_map(|pair| &pair.partitions).any(|it| it.owner.is_empty()) {
         context.out.note(&format!(
-            "next: `regent partitions add {name}` guards and replicates its tables"
+            "next: run `regent partitions add {name}` to replicate the tables, and to restrict \
+             writes to the site that owns each partition"
         ));
     }
     Ok(changed)
@@ -70,8 +71,9 @@ pub async fn delete(
         || json!({ "deleted": name, "stamp": json::stamp(&stamp) }),
         || format!("{name} is deleted"),
     );
-    context
-        .out
-        .note("the sites keep their guards and slots: remove them as docs/two-sites.md says");
+    context.out.note(
+        "both sites still have the pair's write guards and replication slots; docs/two-sites.md \
+         explains how to remove them",
+    );
     Ok(())
 }

@@ -20,7 +20,7 @@ pub async fn open(context: &Context) -> Outcome<Cluster> {
 
 pub fn unknown(name: &str) -> CliError {
     CliError::refused(format!("there is no pair {name:?}"))
-        .hint("`regent partitions list` shows those there are")
+        .hint("`regent partitions list` lists the existing pairs")
 }
 
 pub async fn list(cluster: &Cluster, name: &str, read: Option<v1::Read>) -> Outcome<Vec<v1::Pair>> {

@@ -65,10 +65,11 @@ pub fn takeover_text(pair: &v1::Pair) -> Option<String> {
             format!("{from} is declared lost; {wanted} waits for proof that it has stopped: {out}")
         }
         (Phase::Pledge, _) => {
-            format!("{from} is declared lost; {wanted} is stopping its stream")
+            format!("{from} is declared lost; {wanted} is stopping the replication from it")
         }
         (Phase::Return, _) => format!(
-            "{from} is declared lost. When it is back, it exports what was lost, and is refilled"
+            "{from} is declared lost. When it returns, it exports its lost transactions, and \
+             reloads its data from the other site"
         ),
         (_, Some(v1::LostTransactions { transaction_count, row_count, file, site, takeover })) => {
             format!(
@@ -134,7 +135,7 @@ fn screen(pair: &v1::Pair, open: &v1::Operation, asked: &v1::Approval) -> String
     let human = |ms: Option<u64>| ms.map_or("not known".to_owned(), duration::human);
     let mut table = Table::pairs().fitted();
     table.pair("request", &asked.question);
-    table.pair("why", format!("{} (asked by {})", open.reason, open.by));
+    table.pair("why", format!("{} (requested by {})", open.reason, open.by));
     table.pair("partitions", moves.collect::<Vec<_>>().join(", "));
     table.pair("loss at most", human(asked.loss.and_then(|it| it.ms)));
     table.pair("likely loss", format!("{}, or more if {from} still runs", human(terms.likely_ms)));
@@ -150,7 +151,10 @@ fn screen(pair: &v1::Pair, open: &v1::Operation, asked: &v1::Approval) -> String
         format!("{wanted} takes over at once. Risk: split brain until {from} has stopped"),
     );
     table.pair(" ", format!("regent approve {service} {id} --unproven-fence --reason ..."));
-    table.pair("no", format!("the partitions wait for {from}, and nothing is lost"));
+    table.pair(
+        "no",
+        format!("the partitions stay with {from} until it returns, and no data is lost"),
+    );
     table.pair(" ", format!("regent deny {service} {id} --reason ..."));
     table.to_string().trim_end().to_owned()
 }

@@ -25,7 +25,7 @@ impl Admin {
     /// It is none.
     pub fn new(text: &str, databases: Vec<String>) -> Outcome<Self> {
         let mut config: Config = text.parse().map_err(|error: tokio_postgres::Error| {
-            CliError::usage("--admin is no connection string").because(error.to_string())
+            CliError::usage("--admin is not a valid connection string").because(error.to_string())
         })?;
         config.dbname("pgbouncer").connect_timeout(ANSWER_WITHIN);
         // The environment may have the password, as with libpq: every user of this machine can see
@@ -38,7 +38,8 @@ impl Admin {
 
     async fn open(&self) -> Result<Client, String> {
         let opened = tokio::time::timeout(ANSWER_WITHIN, self.config.connect(NoTls)).await;
-        let opened = opened.map_err(|_| "its console does not answer".to_owned())?;
+        let opened =
+            opened.map_err(|_| "PgBouncer's admin console is not responding".to_owned())?;
         let (client, connection) = opened.map_err(|error| said(&error))?;
         tokio::spawn(connection);
         Ok(client)

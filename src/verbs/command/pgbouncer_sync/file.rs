@@ -17,18 +17,24 @@ pub fn check(names: &[String], read_ending: Option<&str>, settings: &str) -> Out
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
     let odd = |name: &&String| name.is_empty() || !name.chars().all(is_plain);
     if let Some(name) = names.iter().find(odd) {
-        return Err(CliError::usage(format!("{name:?} is no name of a database here"))
-            .hint("use letters, digits, '_', '-' and '.'"));
+        return Err(CliError::usage(format!(
+            "{name:?} is not a valid database name for PgBouncer"
+        ))
+        .hint("use letters, digits, '_', '-' and '.'"));
     }
     if let Some(ending) = read_ending.filter(|ending| odd(&&(*ending).to_owned())) {
-        return Err(CliError::usage(format!("{ending:?} cannot end the name of a database"))
-            .hint("use letters, digits, '_', '-' and '.'"));
+        return Err(CliError::usage(format!(
+            "{ending:?} is not a valid suffix for a database name"
+        ))
+        .hint("use letters, digits, '_', '-' and '.'"));
     }
     if names.iter().any(|name| name == "pgbouncer") {
-        return Err(CliError::usage("\"pgbouncer\" is PgBouncer's own database"));
+        return Err(CliError::usage(
+            "the database name \"pgbouncer\" is reserved for PgBouncer's admin console",
+        ));
     }
     if settings.contains(['\n', '\r']) {
-        return Err(CliError::usage("--settings is one line"));
+        return Err(CliError::usage("--settings must not contain a line break"));
     }
     Ok(())
 }

@@ -36,10 +36,12 @@ const AGAIN_AFTER: Duration = Duration::from_millis(500);
 /// Options of `pgbouncer-sync`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-PgBouncer must run what `regent routes export --format pgbouncer` prints, or include the file that
-is written here, with pools by transaction. Start this first: it writes the file.
+Run PgBouncer with the configuration that `regent routes export --format pgbouncer` prints. In a
+configuration of your own, use transaction pooling, and include the --databases-file. Start this
+command before PgBouncer, because it creates that file.
 
-Where a planned change should wait until PgBouncer holds its clients, the service says so:
+To make a switchover wait until PgBouncer has paused its clients, add this to the service's
+declaration:
   [policy.await_routers]
   percent = 100
   within_ms = 5000
@@ -50,34 +52,36 @@ Examples:
   regent pgbouncer-sync orders --admin postgres://pgbouncer@127.0.0.1:6432
 ")]
 pub struct Args {
-    /// The service
+    /// Name of the service
     pub service: String,
-    /// Database of the service, as clients name it; default: the name of the service
+    /// Name of a database, as clients specify it; default: the name of the service
     #[arg(long = "database", value_name = "NAME")]
     pub databases: Vec<String>,
-    /// The file that PgBouncer includes
+    /// File to write the database entries to; PgBouncer's configuration must include it
     #[arg(long, value_name = "FILE", default_value = "/etc/pgbouncer/regent.ini")]
     pub databases_file: PathBuf,
-    /// Offer each database once more for sessions that read, at the standbys: its name gets this ending,
-    /// such as `_ro` (needs PgBouncer 1.17)
+    /// Also offer every database on the standbys, under its name plus this suffix, such as `_ro`
+    ///
+    /// Use these databases for read-only sessions. This needs PgBouncer 1.17 or later.
     #[arg(long, value_name = "ENDING")]
     pub read_ending: Option<String>,
-    /// More settings of each database, as PgBouncer reads them
+    /// Additional PgBouncer settings for every database entry, such as pool_size=20
     #[arg(long, value_name = "WORDS", default_value = "")]
     pub settings: String,
-    /// How to reach PgBouncer's console. The user `pgbouncer` needs no password over the Unix
-    /// socket, if this runs as the same user of the system; for another user the password comes
-    /// from PGPASSWORD
+    /// Connection string for PgBouncer's admin console
+    ///
+    /// The user `pgbouncer` needs no password over the Unix socket if this command runs as the same
+    /// operating system user as PgBouncer. For another user, set the password in PGPASSWORD.
     #[arg(
         long,
         value_name = "STRING",
         default_value = "host=/var/run/postgresql port=6432 user=pgbouncer"
     )]
     pub admin: String,
-    /// Longest time for which clients are held
+    /// Maximum time to keep clients paused while no instance accepts writes
     #[arg(long, default_value = "30s", value_parser = crate::duration::parse)]
     pub pause_limit: Duration,
-    /// Name of this process in `regent routes`; default: this verb, its process id and its host
+    /// Name under which `regent routes` lists this process; default: pgbouncer-sync-PID@HOST
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
 }
@@ -104,7 +108,8 @@ fn wish(routes: &v1::Routes) -> Wish {
 /// Runs it until it is told to end.
 pub async fn run(context: &Context, mut args: Args) -> Outcome {
     let service = service_name("service", &args.service).map_err(|bad| {
-        CliError::usage(format!("{:?} is no service", args.service)).because(bad.to_string())
+        CliError::usage(format!("{:?} is not a valid service name", args.service))
+            .because(bad.to_string())
     })?;
     if args.databases.is_empty() {
         args.databases.push(args.service.clone());
@@ -125,7 +130,7 @@ pub async fn run(context: &Context, mut args: Args) -> Outcome {
                 Ok((_, routes)) => sync.wanted = Some(routes),
                 // This process goes on without the nodes, as PgBouncer does.
                 Err(error) if error.kind == Kind::Unreachable => {
-                    tracing::warn!(%error, "no node answers");
+                    tracing::warn!(%error, "no coordinator is reachable; retrying");
                 }
                 Err(error) => break Err(error),
             },
@@ -149,7 +154,10 @@ pub async fn run(context: &Context, mut args: Args) -> Outcome {
     if sync.holds_since.is_some()
         && let Err(why) = sync.admin.resume().await
     {
-        tracing::warn!(why, "PgBouncer may still hold its clients");
+        tracing::warn!(
+            why,
+            "could not resume PgBouncer before exiting; its clients may still be paused"
+        );
     }
     ended
 }
@@ -244,7 +252,7 @@ impl<'a> Sync<'a> {
         match said {
             Ok(()) => self.pause = Pause::Done,
             Err(why) => {
-                tracing::warn!(why, "PgBouncer did not pause");
+                tracing::warn!(why, "could not pause PgBouncer; resuming its clients");
                 // Some of several databases may be paused already.
                 self.release().await;
             }
@@ -256,7 +264,7 @@ impl<'a> Sync<'a> {
         self.again_at = Instant::now() + AGAIN_AFTER;
         match self.admin.resume().await {
             Ok(()) => (self.pause, self.holds_since) = (Pause::No, None),
-            Err(why) => tracing::warn!(why, "PgBouncer does not let its clients go on"),
+            Err(why) => tracing::warn!(why, "could not resume PgBouncer's clients; retrying"),
         }
     }
 
@@ -267,7 +275,7 @@ impl<'a> Sync<'a> {
         if is_over && Instant::now() >= self.again_at {
             tracing::warn!(
                 ?limit,
-                "no instance took writes for the longest allowed pause: clients go on"
+                "no instance accepted writes within --pause-limit; resuming PgBouncer's clients"
             );
             self.limit_passed = true;
             self.release().await;
@@ -296,7 +304,7 @@ impl<'a> Sync<'a> {
             Ok(false) => Done::Nothing,
             Err(why) => {
                 self.again_at = Instant::now() + AGAIN_AFTER;
-                tracing::warn!(why, "PgBouncer does not do what the routes say");
+                tracing::warn!(why, "could not apply the current routes to PgBouncer; retrying");
                 Done::Nothing
             }
         }
@@ -363,8 +371,8 @@ impl<'a> Sync<'a> {
         self.context.out.value(
             || json!({ "epoch": epoch, "primary": primary, "paused": primary.is_none() }),
             || match primary {
-                Some(primary) => format!("epoch {epoch}: clients go on at {primary}"),
-                None => format!("epoch {epoch}: clients wait: {}", routes.closed),
+                Some(primary) => format!("epoch {epoch}: clients are routed to {primary}"),
+                None => format!("epoch {epoch}: clients are paused: {}", routes.closed),
             },
         );
     }

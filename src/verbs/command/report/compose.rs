@@ -92,7 +92,8 @@ fn summary(sources: &Sources, impact: &Impact<'_>) -> Vec<String> {
     }
     if row.out == OutProof::Approved.as_str() {
         all.push(format!(
-            "Nothing proved that {} had stopped: any write that it took later is lost.",
+            "There was no proof that {} had stopped, so any write that it accepted afterwards is \
+             lost.",
             row.from
         ));
     }
@@ -135,7 +136,10 @@ fn result(row: &v1::Operation, impact: &Impact<'_>) -> Vec<String> {
     if impact.is_granted {
         all.push(match row.history.iter().any(|stage| stage.phase() == Phase::Repair) {
             false => {
-                format!("The role was granted to {new}, which has not confirmed its promotion.")
+                format!(
+                    "Regent chose {new} as the primary, but that instance has not confirmed its \
+                     promotion."
+                )
             }
             true if old == new => format!("The old primary {old} became primary again."),
             true => format!("The primary moved from {old} to {new}."),
@@ -147,7 +151,7 @@ fn result(row: &v1::Operation, impact: &Impact<'_>) -> Vec<String> {
     let end = if end.is_empty() { String::new() } else { format!(": {end}") };
     all.extend(match row.phase() {
         Phase::Repair if !row.over && end.is_empty() => {
-            Some("Not all standbys have returned yet.".to_owned())
+            Some("Some standbys are not yet replicating from the new primary.".to_owned())
         }
         _ if !row.over => {
             Some(format!("The {kind} is still running, in the stage {}{end}.", row.phase))

@@ -176,13 +176,13 @@ impl<'a> Impact<'a> {
         let mut all = Vec::new();
         let detect_ms = self.main.and_then(|it| it.detect_ms());
         if row.kind() == OperationKind::Failover && (detect_ms.is_some() || self.main.is_none()) {
-            let note = "from the primary's last good report";
+            let note = "measured from the primary's last healthy report";
             all.push(Figure::new("Time to detect", time(detect_ms), note));
         } else if self.main.is_some_and(|it| it.began_unseen()) {
             all.push(Figure::new(
                 "Time to detect",
                 "unknown".to_owned(),
-                "the leader changed meanwhile",
+                "the leading coordinator changed",
             ));
         }
         let name =
@@ -196,7 +196,9 @@ impl<'a> Impact<'a> {
         let is_lossless = self.bound.ms == Some(0);
         let is_zero = self.discarded() == Some((0, true));
         let (value, note) = match self.discarded_text() {
-            Some(text) if is_lossless && !is_zero => (text, "none confirmed by the sync set"),
+            Some(text) if is_lossless && !is_zero => {
+                (text, "none was confirmed by the synchronous standbys")
+            }
             Some(text) => (text, "counted by the rewind"),
             None if self.has_all_wal() => ("no rewind".to_owned(), "the primary has the whole WAL"),
             None => ("not yet measured".to_owned(), "counted if the old primary is rewound"),
@@ -226,7 +228,8 @@ impl<'a> Impact<'a> {
             _ => format!("The service took no writes for {down}{target}."),
         }];
         if self.main.is_some_and(|it| it.began_unseen()) {
-            let why = "A new leader counted from the detection, so the outage was longer.";
+            let why = "A newly elected leading coordinator measured this only from its \
+                detection of the failure, so the outage was longer.";
             all.push(why.to_owned());
         }
         if let Some(planned_ms @ 1..) = self.main.map(|it| it.row.planned_ms) {
@@ -244,7 +247,7 @@ impl<'a> Impact<'a> {
         let bound = match self.bound.ms {
             Some(0) => return vec!["No acknowledged write was lost.".to_owned()],
             Some(ms) => format!("Up to {} of acknowledged writes were at risk", length(ms)),
-            None => "The loss of acknowledged writes had no bound".to_owned(),
+            None => "The possible loss of acknowledged writes had no known limit".to_owned(),
         };
         let missed = self.targets.rpo_ms.filter(|_| self.is_rpo_met() == Some(false));
         let missed = missed.map(|ms| format!(", which misses the RPO target of {}", length(ms)));

@@ -26,12 +26,12 @@ Examples:
   regent report orders
   regent report 1672 --format html > failover.html
 
-Only an auditor's or an admin's report lists the audit records.
+The report includes audit records only if your certificate has the auditor or admin role.
 ")]
 pub struct Args {
-    /// Number of an operation, as in `regent operations list`; or a service, for its newest one
+    /// Number of an operation (see `regent operations list`), or a service for its latest operation
     operation: String,
-    /// After a service: the number of one of its operations
+    /// Number of the operation, if the first argument is a service
     number: Option<u64>,
     /// Format of the report [default: md, or json with `-o json`]
     #[arg(long, value_enum)]
@@ -51,7 +51,8 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let out = match args.format {
         Some(Format::Json) => Output { format: render::Format::Json },
         Some(_) if context.out.is_json() => {
-            return Err(CliError::usage("--format contradicts -o json").hint("leave one out"));
+            return Err(CliError::usage("--format conflicts with -o json")
+                .hint("use only one of the two options"));
         }
         _ => context.out,
     };

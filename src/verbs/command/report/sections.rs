@@ -13,7 +13,7 @@ use crate::render::text;
 pub fn proofs(row: &v1::Operation, impact: &Impact<'_>) -> Option<Section> {
     let rule = Block::text(
         "A promotion needs two proofs: that the old primary can acknowledge no more writes, and \
-         that the new one has the acknowledged ones. Only approvers can waive a proof.",
+         that the new primary has all acknowledged writes. Only approvers can waive a proof.",
     );
     let found = match (impact.is_granted, row.over) {
         (true, _) => Block::facts([
@@ -30,8 +30,9 @@ pub fn proofs(row: &v1::Operation, impact: &Impact<'_>) -> Option<Section> {
 
 pub fn rewinds(row: &v1::Operation) -> Option<Section> {
     let meaning = Block::text(
-        "A rewind discards the transactions that an instance had and the new primary lacks, whether \
-         or not a client saw them acknowledged. The counts of different instances overlap.",
+        "A rewind discards the transactions that an instance had and the new primary does not \
+         have, whether or not a client saw them acknowledged. The counts of different instances \
+         overlap.",
     );
     let rows = row.measured_losses.iter().filter_map(|loss| {
         let it = loss.discarded.as_ref()?;
@@ -78,16 +79,20 @@ pub fn outages(sources: &Sources, impact: &Impact<'_>) -> Option<Section> {
         ]
     });
     let head = ["Service", "Began", "Length", "Cause", "Operation", "Loss bound", "Missed targets"];
-    let more =
-        Block::text("An operation named here has its own report, with proofs and measured loss.");
+    let more = Block::text(
+        "Each operation listed here has its own report, with its safety proofs and measured loss.",
+    );
     Some(Section::new("Outages", [Block::table(head, rows), more]))
 }
 
 /// Who answered a request, how, and why. The deciding yes is one of the votes.
 pub fn answers(asked: &v1::Approval) -> Vec<[String; 3]> {
     let votes = asked.terms.iter().flat_map(|terms| &terms.votes).map(|vote| {
-        let said =
-            if vote.unproven_fence { "approved, and waived the fence proof" } else { "approved" };
+        let said = if vote.unproven_fence {
+            "approved, without proof that the old primary had stopped"
+        } else {
+            "approved"
+        };
         [vote.by.clone(), said.to_owned(), vote.reason.clone()]
     });
     let mut all: Vec<_> = votes.collect();
@@ -111,7 +116,7 @@ pub fn approvals(sources: &Sources) -> Section {
             .then(|| format!("request {}: {}", terms.replaces, terms.replaced_because));
         blocks.push(Block::facts([
             ("Request", format!("{} for {service}", asked.id)),
-            ("Asked", asked.question.clone()),
+            ("Description", asked.question.clone()),
             ("Rules to override", terms.overrides.join(", ")),
             ("Replaces", replaces.unwrap_or_default()),
             ("Decision", decision.to_owned()),
@@ -138,8 +143,8 @@ pub fn audit(sources: &Sources) -> Section {
     if let Some(lack) = sources.lack("audit") {
         blocks.push(Block::Notice(lack));
     } else if !trail.is_complete {
-        let text =
-            "This list may lack records: there are too many, or the nodes no longer keep them.";
+        let text = "This list may be incomplete, because there are too many records, or because \
+            the coordinators no longer retain them.";
         blocks.push(Block::Notice(text.to_owned()));
     }
     if let Some((first, last)) = trail.records.first().zip(trail.records.last()) {

@@ -63,7 +63,9 @@ impl Sources {
     pub fn lack(&self, source: &str) -> Option<String> {
         let error = self.unread.get(source)?;
         let why = match error.code {
-            Some(Code::PermissionDenied) => "the certificate in use lacks that right".to_owned(),
+            Some(Code::PermissionDenied) => {
+                "the certificate in use does not have that permission".to_owned()
+            }
             _ => error.causes.join("; "),
         };
         Some(format!("The report {}: {why}.", error.what))
@@ -91,7 +93,7 @@ pub async fn read(cluster: &Cluster, service: Option<&str>, id: u64) -> Outcome<
         all.steps = all.or_unread("services", answer.await).state.unwrap_or_default().steps;
     } else {
         let request = v1::ListHealthRequest { service: service.clone(), ..Default::default() };
-        let answer = cluster.call("read the present health", method::LIST_HEALTH, &request);
+        let answer = cluster.call("read the current health", method::LIST_HEALTH, &request);
         all.health = all.or_unread("health", or_empty(answer.await)).services.pop();
     }
     if all.operation.kind() == OperationKind::Drill {
@@ -126,7 +128,7 @@ async fn show(cluster: &Cluster, service: &str, operation: u64) -> Outcome<v1::O
 }
 
 fn not_found(what: String) -> CliError {
-    let hint = "`regent operations list` shows those that the cluster keeps";
+    let hint = "`regent operations list` lists the operations that are still stored";
     CliError { code: Some(Code::NotFound), ..CliError::refused(what).hint(hint) }
 }
 

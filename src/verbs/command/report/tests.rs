@@ -194,7 +194,10 @@ fn a_source_that_cannot_be_read_is_not_shown_as_empty() {
     let mut sources = Sources { recoveries: Vec::new(), ..failover() };
     let code = Some(tonic::Code::PermissionDenied);
     sources.unread.insert("outages", CliError { code, ..CliError::refused("cannot read them") });
-    says(&sources, "> The report cannot read them: the certificate in use lacks that right.");
+    says(
+        &sources,
+        "> The report cannot read them: the certificate in use does not have that permission.",
+    );
     says(&sources, "the target is unknown");
     assert_eq!(page(&sources).json()["outages"], Value::Null);
 }

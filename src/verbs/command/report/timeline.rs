@@ -40,13 +40,14 @@ pub fn events(sources: &Sources, impact: &Impact<'_>) -> Vec<Event> {
             event(from_ms + ms, "detected", cause, Tone::Bad)
         });
         let text = match detected {
-            Some(_) => "The primary's last good report. The failure came after it.",
-            None => "The time without writes counts from here.",
+            Some(_) => "The primary sent its last healthy report. It failed after this time.",
+            None => "The time without writes is measured from here.",
         };
         for one in detected.into_iter().chain([event(from_ms, "outage began", text, Tone::Bad)]) {
             all.insert(all.iter().take_while(|it| it.at_ms < one.at_ms).count(), one);
         }
-        let text = format!("The service takes writes again, after {}.", length(outage.length_ms()));
+        let text =
+            format!("The service accepts writes again, after {}.", length(outage.length_ms()));
         later.push(event(outage.time.until_ms, "outage ended", text, Tone::Good));
     }
     for one in later {

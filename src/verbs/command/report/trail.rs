@@ -37,11 +37,13 @@ pub async fn read(cluster: &Cluster, sources: &Sources) -> Outcome<Trail> {
         read.await?;
         Ok(records)
     };
-    let what = || "cannot read the audit chain".to_owned();
+    let what = || "cannot read the audit log".to_owned();
     let whole = async { search(sources, audit::head(cluster).await?.number, list).await };
     match tokio::time::timeout(cluster.settings().timeout, whole).await {
         Ok(trail) => trail.map_err(|error| CliError { what: what(), ..error }),
-        Err(_) => Err(CliError::unreachable(what()).because("that takes longer than --timeout")),
+        Err(_) => {
+            Err(CliError::unreachable(what()).because("the search took longer than --timeout"))
+        }
     }
 }
 

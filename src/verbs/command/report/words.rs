@@ -10,8 +10,8 @@ use regent_rpc::pb::v1;
 pub fn kind(row: &v1::Operation) -> &str {
     match row.kind() {
         OperationKind::Verify => "verification",
-        OperationKind::Back => "return to kept data",
-        OperationKind::Discard => "removal of kept data",
+        OperationKind::Back => "rollback",
+        OperationKind::Discard => "removal of rollback data",
         _ => &row.kind,
     }
 }
@@ -27,17 +27,19 @@ pub fn cause(word: &str) -> Option<String> {
         (Some(Verdict::ZoneDown), ..) => "The primary's zone stopped answering",
         (Some(Verdict::RegionDown), ..) => "The primary's region stopped answering",
         (Some(Verdict::PrimaryIsolated), ..) => "The primary was cut off from its standbys",
-        (Some(Verdict::PrimaryStalled), ..) => "The primary ran, but answered no client",
+        (Some(Verdict::PrimaryStalled), ..) => {
+            "The primary was running, but did not respond to clients"
+        }
         (Some(Verdict::PrimaryRestarting), ..) => "The primary was stopping or starting",
         (Some(Verdict::NotEnoughObservers), ..) => {
-            "The primary lost its lease, and too few agents reported to say why"
+            "The primary lost its lease, and too few agents reported to determine the cause"
         }
         (_, Some(ConditionKind::DiskStalled), _) => "The primary's disk stalled",
         (_, Some(ConditionKind::CommitsWait), _) => "The primary's commits waited for a standby",
         (_, Some(ConditionKind::WritesRefused), _) => "The primary refused writes",
         _ if word == "cutover" => "A restore or an upgrade stopped the servers",
         (.., Cause::Drill) => "A drill took the primary out of service",
-        _ => return Some(format!("The leader's verdict was {word}.")),
+        _ => return Some(format!("The leading coordinator recorded the cause as {word}.")),
     };
     Some(format!("{text}."))
 }
@@ -46,36 +48,43 @@ pub fn cause(word: &str) -> Option<String> {
 pub fn stage(kind: OperationKind, phase: Phase) -> &'static str {
     match phase {
         Phase::Prepare if kind == OperationKind::Switchover => {
-            "The primary prepares for its shutdown, and still takes writes."
+            "The primary prepares for its shutdown, and still accepts writes."
         }
-        Phase::Prepare => "The failover is announced, and nothing is fenced yet.",
+        Phase::Prepare => {
+            "The failover is recorded, but Regent has not started to fence the old primary."
+        }
         Phase::Drain => "Routers stop sending new sessions to the primary.",
         Phase::Fence if kind == OperationKind::Switchover => {
             "The old primary shuts down, and sends its last writes."
         }
         Phase::Fence if kind == OperationKind::Takeover => "The lost site is fenced.",
         Phase::Fence => {
-            "The old primary is ordered to stop, and the standbys report their positions."
+            "The old primary is ordered to stop, and the standbys report their WAL positions."
         }
         Phase::Approval | Phase::Ask => "The operation waits for approvers.",
-        Phase::Promote => "The role is granted, and the instance becomes primary.",
-        Phase::Repair => "The write route is open. The other instances return as standbys.",
-        Phase::Running => "The agents work on their instances.",
+        Phase::Promote => "The chosen instance is promoted to primary.",
+        Phase::Repair => {
+            "Writes are routed to the new primary. The other instances rejoin as standbys."
+        }
+        Phase::Running => "The agents carry out the operation on their instances.",
         Phase::Standbys => "The standbys restart.",
-        Phase::Primary => "The primary has its turn.",
-        Phase::Moving => "The primaries move.",
+        Phase::Primary => "The primary restarts.",
+        Phase::Moving => "The primaries move to other instances.",
         Phase::Waiting => "The drill waits for its preconditions.",
         Phase::Steps => "The steps of the plan run.",
-        Phase::Homing => "The primary returns to where it began.",
-        Phase::Counting => "The probe counts its rows.",
+        Phase::Homing => "The instance that was primary before the drill becomes primary again.",
+        Phase::Counting => "The drill's test client checks whether any of its rows were lost.",
         Phase::Check | Phase::Checks => "The agents check the preconditions.",
         Phase::Build => "One agent builds the new data directory.",
         Phase::Copy => "The other agents clone the new data directory.",
         Phase::Ready => "The new data directory catches up.",
-        Phase::Stop => "The building agent stops its server, and completes the new data directory.",
+        Phase::Stop => {
+            "The agent that builds the new data directory stops its server, and completes that \
+             directory."
+        }
         Phase::Seal => "The other agents complete their clones, and stop their servers.",
-        Phase::Swap => "Each agent exchanges the data directories.",
-        Phase::Shuts => "The old owner stops writing to the partition.",
+        Phase::Swap => "Every agent switches to the new data directory.",
+        Phase::Shuts => "The site that owned the partition stops writing to the partition.",
         Phase::Pledge => "The surviving site stops applying the lost site's changes.",
         Phase::Return => {
             "The surviving site owns the partitions, and the lost site has yet to return."
@@ -99,7 +108,12 @@ pub fn out(row: &v1::Operation) -> String {
             P::Lapsed,
             format!("The lease of {old} expired, and its fencer kills the server by then."),
         ),
-        (P::NeverActed, format!("{old} never confirmed its role, so it never took a write in it.")),
+        (
+            P::NeverActed,
+            format!(
+                "{old} never confirmed its promotion, so it never accepted a write as primary."
+            ),
+        ),
         (
             P::QuorumRevoked,
             format!(
@@ -141,13 +155,13 @@ pub fn complete(row: &v1::Operation) -> String {
         (
             P::WithinBound,
             format!(
-                "Only within a bound. {new} may lack the last writes of {old}, but \
-            no more than the service's policy allows."
+                "The loss is limited. {new} may be missing the last writes of {old}, but no more \
+                 than the service's policy allows."
             ),
         ),
         (
             P::Approved,
-            format!("Not proven. Approvers accepted that {new} may lack writes of {old}."),
+            format!("Not proven. Approvers accepted that {new} may be missing writes of {old}."),
         ),
     ];
     let found = all.into_iter().find(|(proof, _)| proof.as_str() == row.complete);

@@ -27,8 +27,8 @@ pub async fn measure(context: &Context, instances: &[v1::RouteEndpoint]) -> Roun
         all.iter().filter(|(took, _)| took.is_none()).map(|(_, name)| name.as_str()).collect();
     if !silent.is_empty() {
         context.out.note(&format!(
-            "the agent of {} does not answer from here, so its distance is unknown: \
-             run this where the load balancer runs, or give --round-trip-ms",
+            "the agent of {} is unreachable from this host, so its round-trip time is unknown: \
+             run this command on the load balancer's host, or specify --round-trip-ms",
             silent.join(", ")
         ));
     }

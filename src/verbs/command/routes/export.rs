@@ -29,81 +29,87 @@ Examples:
   regent routes export orders --format jdbc --database app --reads
 ")]
 pub struct Args {
-    /// The service
+    /// Name of the service
     pub service: String,
-    /// What the configuration is for
+    /// Load balancer or driver to configure
     #[arg(long, value_enum)]
     pub format: Format,
-    /// Where clients write (haproxy, envoy, pgbouncer)
+    /// Listen address for writes (haproxy, envoy, pgbouncer)
     #[arg(long, value_name = "HOST:PORT", default_value = "0.0.0.0:6432")]
     pub write: String,
-    /// Where clients read (haproxy, envoy)
+    /// Listen address for reads (haproxy, envoy)
     #[arg(long, value_name = "HOST:PORT", default_value = "0.0.0.0:6433")]
     pub read: String,
-    /// How often an agent is asked (haproxy), in milliseconds
+    /// Interval between health checks of an agent, in milliseconds (haproxy)
     #[arg(long, value_name = "MS", default_value_t = 100,
           value_parser = clap::value_parser!(u64).range(10..=60_000))]
     #[arg(hide_short_help = true)]
     pub check_interval_ms: u64,
-    /// Ask agents by agent-check, which carries weights and reasons, in addition to HTTP. This is the
-    /// default for agents that are more than 5 ms away (haproxy)
+    /// Use HAProxy's agent-check in addition to HTTP health checks (haproxy)
+    ///
+    /// An agent-check also reports weights, and the reason why a server is down. It is the default
+    /// if the round trip to an agent takes more than 5 ms.
     #[arg(long)]
     pub agent_check: bool,
     /// Unix socket for `haproxy-sync` (haproxy); directory of PgBouncer's Unix socket (pgbouncer)
     #[arg(long, value_name = "PATH")]
     pub socket: Option<String>,
-    /// File of PgBouncer's databases, which `pgbouncer-sync` writes (pgbouncer)
+    /// File with PgBouncer's database entries, which `pgbouncer-sync` writes (pgbouncer)
     #[arg(long, value_name = "FILE", default_value = "/etc/pgbouncer/regent.ini")]
     #[arg(hide_short_help = true)]
     pub databases_file: String,
-    /// File of PgBouncer's users, as its `auth_file` (pgbouncer)
+    /// Path of PgBouncer's `auth_file` (pgbouncer)
     #[arg(long, value_name = "FILE", default_value = "/etc/pgbouncer/userlist.txt")]
     #[arg(hide_short_help = true)]
     pub users_file: String,
-    /// Most sessions at once, over all ports (haproxy, pgbouncer)
+    /// Maximum number of concurrent sessions, across all ports (haproxy, pgbouncer)
     #[arg(long, value_name = "N", default_value_t = 2_000,
           value_parser = clap::value_parser!(u32).range(1..))]
     #[arg(hide_short_help = true)]
     pub max_sessions: u32,
-    /// PgBouncer's program, which is asked for its version (pgbouncer)
+    /// PgBouncer executable, which is run to detect its version (pgbouncer)
     #[arg(long, value_name = "PROGRAM", default_value = "pgbouncer")]
     #[arg(hide_short_help = true)]
     pub pgbouncer: PathBuf,
-    /// Prepared statements for each server connection; default: 200, or 0 where PgBouncer is older than 1.21
-    /// or not installed here. 0 leaves the setting out (pgbouncer)
+    /// Maximum number of prepared statements per server connection; 0 omits the setting (pgbouncer)
+    ///
+    /// The default is 200, or 0 if PgBouncer is older than 1.21 or is not installed on this host.
     #[arg(long, value_name = "N")]
     #[arg(hide_short_help = true)]
     pub prepared_statements: Option<u32>,
-    /// Port of an agent that has not reported its own (haproxy)
+    /// Health check port to assume for an agent that has not reported its port (haproxy)
     #[arg(long, value_name = "PORT")]
     #[arg(hide_short_help = true)]
     pub check_port: Option<u16>,
-    /// Name of the client in `regent routes`; default: the name of the format (envoy, grpc)
+    /// Name under which `regent routes` lists the client; default: the format (envoy, grpc)
     #[arg(long, value_name = "NAME")]
     pub id: Option<String>,
-    /// Region of the clients: near instances come first for reads (envoy, grpc)
+    /// Region of the clients, so that reads prefer nearby instances (envoy, grpc)
     #[arg(long, default_value = "")]
     pub region: String,
     /// Zone of the clients (envoy, grpc)
     #[arg(long, default_value = "")]
     pub zone: String,
-    /// One address for all nodes, instead of one for each (grpc). Without it, a client that lacks
-    /// nothing stays with a node that is gone
+    /// One address that reaches all coordinators, instead of a list of their addresses (grpc)
+    ///
+    /// Without it, a client that already has its routes does not switch to another coordinator when
+    /// its own one fails, so it does not learn about a new primary.
     #[arg(long, value_name = "HOST:PORT")]
     #[arg(hide_short_help = true)]
     pub nodes_at: Option<String>,
-    /// Print a connection string for sessions that read (libpq, uri, jdbc, npgsql)
+    /// Print a connection string for read-only sessions (libpq, uri, jdbc, npgsql)
     #[arg(long)]
     pub reads: bool,
     /// Database in the connection string (libpq, uri, jdbc, npgsql)
     #[arg(long, value_name = "NAME", default_value = "")]
     pub database: String,
-    /// Let clients try the hosts in random order (libpq, uri: needs libpq 16). Strings for reads by jdbc and
-    /// npgsql always do
+    /// Make clients try the hosts in random order (libpq, uri; needs libpq 16)
+    ///
+    /// The jdbc and npgsql connection strings for reads always use a random order.
     #[arg(long)]
     pub balance: bool,
-    /// Milliseconds from the load balancer to the farthest agent and back; default: measured from here
-    /// (haproxy, envoy)
+    /// Round-trip time from the load balancer to the farthest agent, in milliseconds; default:
+    /// measured from this host (haproxy, envoy)
     #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u32).range(0..=1_000))]
     #[arg(hide_short_help = true)]
     pub round_trip_ms: Option<u32>,
@@ -112,24 +118,23 @@ pub struct Args {
 /// What can be printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Format {
-    /// A whole configuration of HAProxy
+    /// A complete HAProxy configuration
     Haproxy,
-    /// What Envoy is started with, with the certificate that this verb is run with: it should be a
-    /// router's
+    /// An Envoy bootstrap file. It uses this command's certificate, which should have the router
+    /// role
     Envoy,
-    /// A whole configuration of PgBouncer, to be run beside `pgbouncer-sync`
+    /// A complete PgBouncer configuration, for use with `pgbouncer-sync`
     Pgbouncer,
-    /// What clients within a gRPC library are started with (GRPC_XDS_BOOTSTRAP), with the
-    /// certificate that this verb is run with; they dial `xds:///SERVICE.write` and
-    /// `xds:///SERVICE.read`
+    /// An xDS bootstrap file for gRPC clients (GRPC_XDS_BOOTSTRAP). It uses this command's
+    /// certificate. Clients connect to `xds:///SERVICE.write` or `xds:///SERVICE.read`
     Grpc,
-    /// A connection string of libpq that names every instance
+    /// A libpq connection string that lists all instances
     Libpq,
-    /// The same as a URI, for libpq, pgx, asyncpg and other drivers
+    /// A connection URI, for libpq, pgx, asyncpg and other drivers
     Uri,
-    /// The same for Java
+    /// A JDBC URL, for Java
     Jdbc,
-    /// The same for .NET (`new NpgsqlConnection`)
+    /// A connection string for .NET (`new NpgsqlConnection`)
     Npgsql,
 }
 
@@ -152,18 +157,23 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         values.into_iter().chain(&args.socket).find(|it| it.contains(char::is_control))
     {
         return Err(CliError::usage(format!(
-            "{it:?} has a line break or another control character"
+            "{it:?} contains a line break or another control character"
         )));
     }
     let cluster = Cluster::open(&context.globals)?;
     let answer = resolve(&cluster, &args.service, None).await?;
     let v1::Routes { instances, partition, .. } = answer.routes.unwrap_or_default();
     if !partition.is_empty() && args.format.dialect().is_some() && !args.reads {
-        return Err(CliError::refused("a connection string cannot follow a partition")
-            .because(
-                "a driver asks whether a server takes writes, and the primaries of both sites do",
-            )
-            .hint("use a load balancer, or export the string of the partition's home site"));
+        return Err(CliError::refused(
+            "a connection string cannot route writes to the site that owns a partition",
+        )
+        .because(
+            "a driver only checks whether a server accepts writes, and the primaries of both \
+             sites do",
+        )
+        .hint(
+            "use a load balancer, or export the connection string of the partition's home site",
+        ));
     }
     let round_trip = match args.round_trip_ms {
         Some(ms) => RoundTrip(ms),
@@ -250,7 +260,7 @@ fn version_of(pgbouncer: &Path) -> String {
 }
 
 fn odd() -> String {
-    "the node answered with what is no name".to_owned()
+    "the coordinator returned an invalid service or instance name".to_owned()
 }
 
 fn server(one: &v1::RouteEndpoint, check_port: Option<u16>) -> Outcome<haproxy::Server> {
@@ -259,8 +269,12 @@ fn server(one: &v1::RouteEndpoint, check_port: Option<u16>) -> Outcome<haproxy::
         (false, _) => one.check.clone(),
         (true, Some(port)) => format!("{host}:{port}"),
         (true, None) => {
-            let what = format!("the agent of {} has never said where it answers", one.instance);
-            let hint = "start it, or give the port that all agents answer at with --check-port";
+            let what = format!(
+                "the agent of {} has never reported its health check address",
+                one.instance
+            );
+            let hint =
+                "start that agent, or specify the agents' health check port with --check-port";
             return Err(CliError::refused(what).hint(hint));
         }
     };

@@ -110,7 +110,8 @@ impl<'a> Follower<'a> {
         let (router, epoch) = (router.unwrap_or_default(), routes.epoch);
         let ack = v1::AckRoutesRequest { service, router, epoch, revision: routes.revision };
         if let Err(status) = method::ACK.call(channel.clone(), &ack).await {
-            tracing::debug!(%status, "the routes are applied, but that was not acknowledged");
+            tracing::debug!(%status,
+                "applied the routes, but could not report that to the coordinator");
         }
     }
 }

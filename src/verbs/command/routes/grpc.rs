@@ -44,8 +44,8 @@ pub fn grpc(settings: &Settings, who: &Who<'_>, nodes_at: Option<&str>) -> Value
 /// How to use the bootstrap, as a remark for people.
 pub fn usage(service: &str) -> String {
     format!(
-        "save it to a file, start clients with GRPC_XDS_BOOTSTRAP=<file>, and have them dial\n\
-         xds:///{service}.write or xds:///{service}.read"
+        "save this configuration to a file, start clients with GRPC_XDS_BOOTSTRAP=<file>, and \
+         have them connect to\nxds:///{service}.write or xds:///{service}.read"
     )
 }
 

@@ -32,7 +32,7 @@ Examples:
 "
 )]
 pub struct Args {
-    /// The service
+    /// Name of the service
     #[arg(required = true)]
     pub service: Option<String>,
     /// Rank read routes for a client in this region
@@ -41,7 +41,7 @@ pub struct Args {
     /// Rank read routes for a client in this zone
     #[arg(long, default_value = "")]
     pub zone: String,
-    /// Show them now, and again each time they change
+    /// Show the routes, and show them again whenever they change
     #[arg(long)]
     pub watch: bool,
     /// What to do instead of showing them
@@ -186,7 +186,8 @@ fn as_text(
     routers: &v1::ListRoutersResponse,
 ) -> String {
     let mut table =
-        Table::new(["route", "to", "address", "distance", "lag", "weight", "checked at"]).fitted();
+        Table::new(["route", "to", "address", "distance", "lag", "weight", "health check"])
+            .fitted();
     let mut row = |route: &str, distance: String, one: &v1::RouteEndpoint| {
         table.row([
             route.to_owned(),
@@ -209,29 +210,33 @@ fn as_text(
     let mut parts = Vec::new();
     let seen = stamp.unwrap_or_default();
     parts.push(format!(
-        "{} epoch {} as of revision {} at node {}\n",
+        "{} epoch {} as of revision {} on coordinator {}\n",
         routes.service,
         epoch_text(&routes.epoch),
         seen.revision,
         seen.node
     ));
     if routes.write.is_none() {
-        parts.push(format!("no instance takes writes: {}\n", routes.closed));
+        parts.push(format!("no instance accepts writes: {}\n", routes.closed));
     }
     if routes.reads_unknown {
-        let why = "this node has just been started: it does not know yet which standbys take reads";
+        let why = "this coordinator has just started, and does not yet know which standbys \
+            can serve reads";
         parts.push(format!("{why}\n"));
     }
     parts.push(table.to_string());
     parts.push(match routers.routers.is_empty() {
-        true => "no router follows these routes\n".to_owned(),
+        true => {
+            "no router (load balancer, pooler or client) is subscribed to these routes\n".to_owned()
+        }
         false => routers_table(routers).to_string(),
     });
     if !routers.silent_nodes.is_empty() {
         let silent: Vec<String> = routers.silent_nodes.iter().map(ToString::to_string).collect();
         let silent = silent.join(", ");
         parts.push(format!(
-            "the routers at node {silent} are unknown, because it does not answer\n"
+            "cannot list the routers connected to coordinator {silent}, because it is not \
+             responding\n"
         ));
     }
     parts.join("\n")
@@ -240,14 +245,15 @@ fn as_text(
 pub fn router_state(one: &v1::Router, wanted: Option<v1::Epoch>) -> String {
     match (one.epoch, wanted) {
         _ if !one.refused.is_empty() => format!("refused: {}", one.refused),
-        (None, _) => "has acknowledged nothing".to_owned(),
+        (None, _) => "no routes confirmed yet".to_owned(),
         (has, wanted) if has == wanted => format!("applied {} ms ago", one.applied_ms),
-        _ => "lags".to_owned(),
+        _ => "outdated routes".to_owned(),
     }
 }
 
 fn routers_table(routers: &v1::ListRoutersResponse) -> Table {
-    let mut table = Table::new(["router", "name", "node", "by", "epoch", "state"]).fitted();
+    let mut table =
+        Table::new(["router", "name", "coordinator", "protocol", "epoch", "state"]).fitted();
     for one in &routers.routers {
         table.row([
             one.principal.clone(),

@@ -152,9 +152,10 @@ fn newest(views: &[View]) -> Outcome<&v1::StatusResponse> {
     best.ok_or_else(|| {
         let causes =
             views.iter().filter_map(|view| view.answer.as_ref().err()).flat_map(|it| &it.causes);
-        causes
-            .fold(CliError::unreachable("cannot reach any node"), CliError::because)
-            .hint("check that the nodes run, --endpoints, and your certificate")
+        causes.fold(CliError::unreachable("cannot reach any coordinator"), CliError::because).hint(
+            "check that the coordinators are running, and that --endpoints and your certificate \
+             are correct",
+        )
     })
 }
 
@@ -180,9 +181,8 @@ async fn ask_all(
     }
     let view = |(endpoint, answer): (String, Option<_>)| {
         let late = format!("{endpoint}: no answer in {:.0?}", until - began);
-        let answer = answer.unwrap_or_else(|| {
-            Err(CliError::unreachable("cannot ask for the status").because(late))
-        });
+        let answer = answer
+            .unwrap_or_else(|| Err(CliError::unreachable("cannot read the status").because(late)));
         View { endpoint, answer }
     };
     endpoints.into_iter().zip(answers).map(view).collect()
@@ -192,7 +192,7 @@ async fn ask_one(cluster: &Cluster, endpoint: &str) -> Outcome<v1::StatusRespons
     let answer = method::STATUS.call(cluster.node_at(endpoint)?.1, &v1::StatusRequest {}).await;
     answer
         .map(tonic::Response::into_inner)
-        .map_err(|it| from_status("ask for the status", endpoint, &it))
+        .map_err(|it| from_status("read the status", endpoint, &it))
 }
 
 pub async fn health(cluster: &Cluster, service: &str) -> Outcome<Vec<v1::ServiceHealth>> {

@@ -20,7 +20,7 @@ Writes are UNKNOWN: the coordinators have no leader, so Regent cannot check them
 ";
 const BY_MODE: &str = "\
 A primary in quorum mode continues while its standbys confirm commits, unless its policy limits that.
-A primary in lease mode stops when its lease ends.
+A primary in lease mode stops when its lease expires.
 ";
 const NEXT: &str = "\
 Next: start the missing coordinators. To test a primary: curl -f http://HOST:8008/primary
@@ -53,9 +53,11 @@ impl LastKnown {
             && role.set.as_ref().is_some_and(|set| set.k > 0);
         match policy.placement.as_ref().map_or(0, |it| it.hold_limit_ms) {
             _ if role.holder.is_empty() => "no writes: there is no primary".to_owned(),
-            _ if role.fence.is_some() => "no writes: a role change cannot finish".to_owned(),
+            _ if role.fence.is_some() => {
+                "no writes: a failover or switchover cannot finish".to_owned()
+            }
             _ if role.phase() == Phase::Prepare => {
-                "maybe no writes: a role change was pending".to_owned()
+                "possibly no writes: a failover or switchover was pending".to_owned()
             }
             _ if role.paused.is_some() => {
                 "writes continue while the primary runs (paused)".to_owned()

@@ -36,13 +36,13 @@ Without --check, exit code 0 only means that the coordinators have a leader.
 pub struct Args {
     /// Show the instances of this service, with their lag
     pub service: Option<String>,
-    /// Refresh each second, until Ctrl-C
+    /// Refresh every second, until you press Ctrl-C
     #[arg(long)]
     pub watch: bool,
-    /// Print one line, and exit as a Nagios plugin: 0 ok, 1 warning, 2 critical, 3 unknown
+    /// Print one line, and use Nagios exit codes: 0 ok, 1 warning, 2 critical, 3 unknown
     #[arg(long, conflicts_with_all = ["watch", "nodes"])]
     pub check: bool,
-    /// Show each coordinator, with its version and its certificate
+    /// Show every coordinator, with its version and the expiry of its certificate
     #[arg(long, conflicts_with = "service")]
     pub nodes: bool,
 }
@@ -67,8 +67,11 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
 
 pub(super) fn no_leader() -> CliError {
     CliError::unreachable("the cluster has no leader")
-        .because("no node that answered knows one")
-        .hint("start the missing nodes; if a majority is gone for good see `regent recover-quorum`")
+        .because("none of the reachable coordinators knows of a leader")
+        .hint(
+            "start the missing coordinators; if a majority is permanently lost, see `regent \
+             recover-quorum`",
+        )
 }
 
 async fn ask(context: &Context, cluster: &Cluster, args: &Args) -> Outcome<Status> {

@@ -43,13 +43,15 @@ pub fn as_text(best: &v1::StatusResponse, views: &[View]) -> String {
         "leader",
         match best.leader {
             0 => "none".to_owned(),
-            leader => format!("node {leader} at {} (term {})", best.leader_address, best.term),
+            leader => {
+                format!("coordinator {leader} at {} (term {})", best.leader_address, best.term)
+            }
         },
     );
     head.pair("feature level", best.feature_level);
     head.pair("revision", format!("{} (hash {})", stamp.revision, best.state_hash));
     head.pair(
-        "holds",
+        "contains",
         format!(
             "{} services, {} sessions, {} elections, {} audit records",
             best.services, best.sessions, best.elections, best.audit_records
@@ -57,7 +59,7 @@ pub fn as_text(best: &v1::StatusResponse, views: &[View]) -> String {
     );
     head.pair("smallest ttl", duration::human(best.least_ttl_ms));
     let mut table = Table::new([
-        "node",
+        "id",
         "endpoint",
         "role",
         "zone",
@@ -112,20 +114,21 @@ pub fn warnings(best: &v1::StatusResponse, views: &[View], with_conditions: bool
                 let node = status.node.clone().unwrap_or_default();
                 let id = node.id;
                 if !node.storage_problem.is_empty() {
-                    warnings.push(format!("node {id}: storage: {}", node.storage_problem));
+                    warnings.push(format!("coordinator {id}: storage: {}", node.storage_problem));
                 }
                 for (kind, warning) in warnings_in(&node) {
                     if with_conditions || kind != WarningKind::Condition {
-                        warnings.push(format!("node {id}: {warning}"));
+                        warnings.push(format!("coordinator {id}: {warning}"));
                     }
                 }
                 if node.role() == NodeRole::Removed {
-                    warnings.push(format!("node {id} is no member any more: stop it"));
+                    warnings
+                        .push(format!("coordinator {id} was removed from the cluster: stop it"));
                 }
                 if node.role() == NodeRole::Quarantined {
                     warnings.push(format!(
-                        "node {id} is quarantined (its disk went back in time): remove it and add \
-                         it again under a new id"
+                        "coordinator {id} is quarantined, because its data directory has reverted \
+                         to an older state: remove it and add it again under a new id"
                     ));
                 }
                 for (what, left) in [
@@ -134,12 +137,13 @@ pub fn warnings(best: &v1::StatusResponse, views: &[View], with_conditions: bool
                 ] {
                     if left < CERTIFICATE_WARNING_MS && !node.warns_of_expiry {
                         let left = duration::human(left);
-                        warnings.push(format!("node {id}: its {what} expires in {left}"));
+                        warnings.push(format!("coordinator {id}: its {what} expires in {left}"));
                     }
                 }
                 if node.clock_skew_ppm > regent_core::limits::RHO_ALARM_PPM {
                     warnings.push(format!(
-                        "node {id}: its clock's rate differs by {} ppm from a peer's",
+                        "coordinator {id}: its clock drifts by {} ppm relative to another \
+                         coordinator's",
                         node.clock_skew_ppm
                     ));
                 }
@@ -153,18 +157,22 @@ pub fn warnings(best: &v1::StatusResponse, views: &[View], with_conditions: bool
     if best.grants_held_ms > 0 {
         let ttl = duration::human(best.grants_held_ms);
         warnings.push(format!(
-            "a new life of the cluster has begun: no lease is granted until those of before, with \
-             ttls up to {ttl}, have run out"
+            "the coordinators were restored or recovered, and grant no lease until all earlier \
+             leases have expired, which takes up to {ttl}"
         ));
     }
     if best.quarantined > 0 {
-        warnings
-            .push(format!("{} services are quarantined: `regent services list`", best.quarantined));
+        warnings.push(format!(
+            "{} services are quarantined: see `regent services list`",
+            best.quarantined
+        ));
     }
     for member in &best.members {
         if !member.voter {
             let id = member.id;
-            warnings.push(format!("node {id} does not vote yet: `regent members make-voter {id}`"));
+            warnings.push(format!(
+                "coordinator {id} does not vote yet: run `regent members make-voter {id}`"
+            ));
         }
     }
     warnings

@@ -73,7 +73,7 @@ pub fn verdict(status: &Status) -> (&str, String) {
         return match (&all[..], following) {
             ([one], _) => ("ok", health::headline(one)),
             (_, 0) => ("ok", format!("{writable}.")),
-            _ => ("ok", format!("{writable}, and {following} follow an outside primary.")),
+            _ => ("ok", format!("{writable}, and {following} replicate from an external primary.")),
         };
     };
     let more = findings.len().saturating_sub(MAX_FINDINGS);
@@ -109,9 +109,9 @@ pub fn coordinators(status: &Status) -> String {
     };
     let majority = voters.len() / 2 + 1;
     let outlook = match status.best.leader {
-        0 => format!("A leader needs {majority} that reach each other."),
-        _ if up.len() == majority => "One more loss stops failovers.".to_owned(),
-        leader => format!("Their leader is node {leader}."),
+        0 => format!("To elect a leader, {majority} must be able to reach each other."),
+        _ if up.len() == majority => "If one more fails, no failover is possible.".to_owned(),
+        leader => format!("The leader is coordinator {leader}."),
     };
     format!("Coordinators: {} of {} answer{dark}. {outlook}", up.len(), voters.len())
 }

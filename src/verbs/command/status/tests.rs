@@ -318,7 +318,7 @@ fn the_check_does_not_say_that_a_following_service_takes_writes() {
     let mut scene = Scene::new();
     assert_eq!(screen::verdict(&scene.status(None)).1, "2 services take writes.");
     scene.orders.writes = Writes::Follows;
-    let line = "1 services take writes, and 1 follow an outside primary.";
+    let line = "1 services take writes, and 1 replicate from an external primary.";
     assert_eq!(screen::verdict(&scene.status(None)), ("ok", line.into()));
 }
 
@@ -362,7 +362,8 @@ fn the_screen_counts_versions_only_while_they_differ() {
     };
     assert!(!screen::as_text(&status("9+a")).contains("Versions"));
     let (text, table) = (screen::as_text(&status("")), super::versions::table(&status("")));
-    let line = "Versions differ: 9+a (2 agents, 1 fencer, 3 nodes), before 0.3.0 (1 fencer).";
+    let line =
+        "Versions differ: 9+a (2 agents, 3 coordinators, 1 fencer), before 0.3.0 (1 fencer).";
     assert!(text.contains(line), "{text}");
     let words = Vec::from_iter(table.split_whitespace()).join(" ");
     assert!(words.ends_with("pg2 9+a before 0.3.0 orders pg3 unknown unknown"), "{table}");

@@ -37,7 +37,8 @@ pub fn line(status: &Status) -> String {
         .flat_map(|(_, it)| [("agent", &it.agent_version), ("fencer", &it.fencer_version)])
         .filter_map(|(kind, version)| Some((kind, named(version.as_deref()?))));
     let mut counts = BTreeMap::<&str, BTreeMap<&str, usize>>::new();
-    for (kind, version) in nodes.map(|it| ("node", it.version.as_str())).chain(of_instances) {
+    for (kind, version) in nodes.map(|it| ("coordinator", it.version.as_str())).chain(of_instances)
+    {
         *counts.entry(version).or_default().entry(kind).or_default() += 1;
     }
     if counts.len() < 2 {
