@@ -65,12 +65,12 @@ impl NodeContext {
     async fn member_slower_than(&self, timing: &Timing) -> Option<String> {
         self.state.read().cluster().timing.slower_than(timing)?;
         if let Some(slow) = self.config.timing().slower_than(timing) {
-            return Some(format!("node {}: {slow}", self.node));
+            return Some(format!("coordinator {}: {slow}", self.node));
         }
         let status = self.leadership.status();
         let others = status.members.iter().filter(|(id, _, _)| *id != self.node);
         let asked = others.map(|(id, member, _)| async move {
-            let silent = || format!("node {id} did not say what its profile is");
+            let silent = || format!("coordinator {id} did not report its profile");
             let Ok(mut client) = self.peers.cluster(*id, &member.address) else {
                 return Some(silent());
             };
@@ -80,7 +80,9 @@ impl NodeContext {
             };
             let theirs = answer.into_inner().node.and_then(|node| node.timing);
             match theirs.and_then(|theirs| timing_in(theirs).ok()) {
-                Some(theirs) => theirs.slower_than(timing).map(|slow| format!("node {id}: {slow}")),
+                Some(theirs) => {
+                    theirs.slower_than(timing).map(|slow| format!("coordinator {id}: {slow}"))
+                }
                 None => Some(silent()),
             }
         });

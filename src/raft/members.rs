@@ -106,7 +106,7 @@ impl Consensus {
         self.may_vote(new).await?;
         let mut voters: BTreeSet<u64> = self.inner.voters().into_iter().collect();
         if !voters.remove(&old.0) {
-            return refuse(format!("node {old} has no vote"));
+            return refuse(format!("coordinator {old} is not a voter"));
         }
         voters.insert(new.0);
         self.leave_to_another(old).await?;
@@ -133,21 +133,21 @@ impl Consensus {
     async fn may_vote(&self, id: NodeId) -> Result<(), ConsensusError> {
         self.inner.must_lead()?;
         if self.inner.voters().contains(&id.0) {
-            return refuse(format!("node {id} has a vote already"));
+            return refuse(format!("coordinator {id} is already a voter"));
         }
         if !self.inner.member_ids().contains(&id.0) {
-            return refuse(format!("node {id} is not a member: add it as a learner first"));
+            return refuse(format!("coordinator {id} is not a member: add it as a learner first"));
         }
         self.inner.live_of(&[id.0], 1).await;
         let last = self.inner.raft.metrics().borrow_watched().last_log_index.unwrap_or(0);
         let peer = self.inner.peer(id);
         if !peer.live {
-            return refuse(format!("node {id} does not answer"));
+            return refuse(format!("coordinator {id} does not answer"));
         }
         let lag = last.saturating_sub(peer.matched.unwrap_or(0));
         if peer.matched.is_none() || lag > self.inner.config.promote_lag_entries {
             return refuse(format!(
-                "node {id} is {lag} entries behind, at most {} are allowed: try again when it has \
+                "coordinator {id} is {lag} entries behind, at most {} are allowed: try again when it has \
                  caught up",
                 self.inner.config.promote_lag_entries
             ));
@@ -166,7 +166,7 @@ impl Consensus {
         let voters = self.inner.voters();
         if !voters.contains(&id.0) {
             if !self.inner.member_ids().contains(&id.0) {
-                return refuse(format!("node {id} is not a member"));
+                return refuse(format!("coordinator {id} is not a member"));
             }
             return self
                 .inner
@@ -181,7 +181,7 @@ impl Consensus {
         let live = self.inner.live_of(&rest, need).await;
         if live < need {
             return refuse(format!(
-                "without node {id}, {need} of {} voters are needed, but only {live} answer",
+                "without coordinator {id}, {need} of {} voters are needed, but only {live} answer",
                 rest.len()
             ));
         }
@@ -209,7 +209,7 @@ impl Consensus {
         let to = match to {
             Some(to) if to == me => return Ok(me),
             Some(to) if !self.inner.voters().contains(&to.0) => {
-                return refuse(format!("node {to} has no vote"));
+                return refuse(format!("coordinator {to} is not a voter"));
             }
             Some(to) => {
                 self.inner.caught_up(to).await?;
@@ -228,9 +228,9 @@ impl Consensus {
         let limit = Duration::from_millis(limit).max(TRANSFER_LEAST);
         match tokio::time::timeout(limit, self.inner.hand_over(to)).await {
             Ok(result) => result,
-            Err(_) => {
-                refuse(format!("node {to} has not taken over within {limit:?}, it still may"))
-            }
+            Err(_) => refuse(format!(
+                "coordinator {to} has not taken over within {limit:?}, but may still do so"
+            )),
         }
     }
 
@@ -353,7 +353,7 @@ impl Inner {
     /// lacks some of it could not be elected, and there would be no leader for an election timeout.
     async fn caught_up(&self, to: NodeId) -> Result<(), ConsensusError> {
         if self.live_of(&[to.0], 1).await == 0 {
-            return refuse(format!("node {to} does not answer"));
+            return refuse(format!("coordinator {to} does not answer"));
         }
         let mut metrics = self.raft.metrics();
         let last = metrics.borrow_watched().last_log_index.unwrap_or_default();
@@ -363,7 +363,7 @@ impl Inner {
             Ok(()) => Ok(()),
             Err(_) => {
                 let behind = last.saturating_sub(matched());
-                refuse(format!("node {to} is {behind} entries behind"))
+                refuse(format!("coordinator {to} is {behind} entries behind"))
             }
         }
     }

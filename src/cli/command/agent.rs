@@ -513,11 +513,9 @@ fn told(config: &AgentConfig, adoption: &Adoption, file: &Path) -> String {
         survey.version,
         survey.system_identifier
     );
-    for (title, lines) in [
-        ("speaks against it", &survey.obstacles),
-        ("replaced", &survey.replaced),
-        ("note", &survey.notes),
-    ] {
+    for (title, lines) in
+        [("obstacle", &survey.obstacles), ("replaced", &survey.replaced), ("note", &survey.notes)]
+    {
         for line in lines {
             text += &format!("{title}: {line}\n");
         }
@@ -563,7 +561,7 @@ async fn release(context: &Context, args: ReleaseArgs) -> Outcome {
     let role = if release.is_standby { "standby" } else { "primary" };
     let text = || match (release.done, release.stopped) {
         _ if !release.obstacles.is_empty() => {
-            let lines = release.obstacles.iter().map(|line| format!("speaks against it: {line}"));
+            let lines = release.obstacles.iter().map(|line| format!("obstacle: {line}"));
             lines.collect::<Vec<_>>().join("\n")
         }
         (true, _) => format!(

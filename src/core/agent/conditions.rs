@@ -162,10 +162,12 @@ impl Conditions {
 
     /// All that hold, for an observation.
     pub fn list(&self, now: Reading) -> Vec<Condition> {
+        let waits_for_lock = matches!(self.commit, Commit::Waits(_, Cause::Lock(_)));
         let all = self.held.iter().map(|(kind, (since, detail))| Condition {
             kind: *kind,
             since_ms: now.since(*since).as_ms(),
             detail: detail.clone(),
+            is_of_own_commit: *kind == ConditionKind::CommitsWait && waits_for_lock,
         });
         all.take(MAX_CONDITIONS).collect()
     }
@@ -202,7 +204,7 @@ impl Conditions {
                 let full = (free_bytes < least).then(|| {
                     let left = free_bytes >> 20;
                     let why =
-                        format!("{left} MiB are left for the database: make room on its disk");
+                        format!("only {left} MiB are left for the database: free some disk space");
                     (DiskFull, why)
                 });
                 self.one_of([DiskFull], full, now, &mut changes);
@@ -252,9 +254,9 @@ impl Conditions {
         let stalled = self.stalled_since().filter(|since| lasts(since, STALLED_AFTER));
         let why = stalled.map(|_| match &self.commit {
             Commit::Waits(_, Cause::Disk(event)) => {
-                format!("the disk does not finish writes (PostgreSQL waits in {event}): look at the storage")
+                format!("the disk does not finish writes (wait event {event}): check the storage")
             }
-            _ => "the disk of the WAL does not finish writes: look at the host's storage".to_owned(),
+            _ => "the WAL disk does not finish writes: check the host's storage".to_owned(),
         });
         self.note(ConditionKind::DiskStalled, stalled.unwrap_or(now), why, now, changes);
         let waits = match &self.commit {
@@ -294,16 +296,14 @@ impl Conditions {
                  unreplicated writes with on_too_few_sync = \"degrade\""
             ),
             Cause::Lock(holder) => format!(
-                "{OWN_COMMIT_WAITS} of {holder}: end that transaction; writes elsewhere may go on"
+                "{OWN_COMMIT_WAITS} of {holder}: end that transaction; other writes may still succeed"
             ),
             Cause::Disk(event) => {
-                format!(
-                    "commits wait for the disk (PostgreSQL waits in {event}): look at the storage"
-                )
+                format!("commits wait for the disk (wait event {event}): check the storage")
             }
-            Cause::Other(event) => format!("commits do not return: PostgreSQL waits in {event}"),
+            Cause::Other(event) => format!("commits hang on the wait event {event}"),
             Cause::Unknown if self.write.is_some() => "commits wait for the disk".to_owned(),
-            Cause::Unknown => "commits do not return, and PostgreSQL does not say why".to_owned(),
+            Cause::Unknown => "commits hang, and PostgreSQL shows no wait event".to_owned(),
         }
     }
 }

@@ -18,7 +18,7 @@ fn a_condition_keeps_its_beginning_while_its_sentence_changes() {
     assert!(conditions.set(kind, Some("for pg2".into()), at(10)));
     assert!(!conditions.set(kind, Some("for pg3".into()), at(20)));
     let listed = conditions.list(at(30));
-    assert_eq!(listed, [Condition { kind, since_ms: 20, detail: "for pg3".into() }]);
+    assert_eq!(listed, [Condition::new(kind, 20, "for pg3")]);
     assert!(conditions.set(kind, None, at(40)) && !conditions.has(kind));
     assert!(!conditions.set(kind, None, at(50)));
 }
@@ -116,4 +116,13 @@ fn a_disk_that_flushes_the_wal_of_other_commits_is_slow_and_not_stalled() {
     assert_eq!(held(&conditions, 3_000), [(CommitsWait, 2_900)]);
     conditions.feel(waits(), "", at(6_000));
     assert_eq!(held(&conditions, 6_000), [(CommitsWait, 5_900), (DiskStalled, 3_200)]);
+}
+
+#[test]
+fn only_a_lock_is_marked_as_blocking_just_the_test_commit() {
+    for (cause, expected) in [(Cause::Lock("process 7".into()), true), (Cause::Standbys, false)] {
+        let mut conditions = Conditions::default();
+        conditions.feel(Feeling::Waits(at(100), cause), "ANY 1 (pg2)", at(3_000));
+        assert_eq!(conditions.list(at(3_000))[0].is_of_own_commit, expected);
+    }
 }

@@ -109,7 +109,7 @@ fn trouble(health: &Health<'_>) -> Option<&'static str> {
     if !role.routes_open || seen.is_some_and(|seen| seen.run != Run::Primary) {
         return Some(Verdict::PrimaryRestarting.as_str());
     }
-    let stops_clients = |found: &Condition| !found.is_of_own_commit();
+    let stops_clients = |found: &Condition| !found.is_of_own_commit;
     BLOCK
         .into_iter()
         .find(|kind| seen.is_some_and(|seen| seen.condition(*kind).is_some_and(stops_clients)))

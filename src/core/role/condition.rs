@@ -170,15 +170,19 @@ pub struct Condition {
     pub since_ms: u64,
     /// One sentence for people: the cause, and the way out where there is one.
     pub detail: String,
+    /// For `commits_wait`: a lock blocks the agent's test commit. Clients write to other tables, so
+    /// their commits may still succeed.
+    pub is_of_own_commit: bool,
 }
 
-/// The beginning of the detail of `commits_wait` when only the agent's commit is known to wait.
-pub(crate) const OWN_COMMIT_WAITS: &str = "the agent's own commit waits for a lock";
+/// How the detail of `commits_wait` begins when a lock blocks the agent's test commit. Release 0.3.0
+/// has no code for that case and recognises this text instead, so the text must not change.
+pub const OWN_COMMIT_WAITS: &str = "the agent's own commit waits for a lock";
 
 impl Condition {
-    /// Whether a lock holds up the agent's test commit. Clients write other tables, and may go on.
-    pub fn is_of_own_commit(&self) -> bool {
-        self.kind == ConditionKind::CommitsWait && self.detail.starts_with(OWN_COMMIT_WAITS)
+    /// A condition that needs no more than its kind and its sentence.
+    pub fn new(kind: ConditionKind, since_ms: u64, detail: impl Into<String>) -> Self {
+        Self { kind, since_ms, detail: detail.into(), is_of_own_commit: false }
     }
 }
 

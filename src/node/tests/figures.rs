@@ -183,7 +183,7 @@ async fn every_family_of_a_cluster_in_use_has_moved() {
     let agent = rig.client_as(Role::Agent, "orders/a", &[rig.address(follower)]);
     let of_agent = Session::open(&agent, SessionOptions::default()).await.unwrap();
     let attached = accepted(&agent, of_agent.id()).await;
-    let full = Condition { kind: ConditionKind::DiskFull, since_ms: 0, detail: String::new() };
+    let full = Condition::new(ConditionKind::DiskFull, 0, "");
     let behind = Observation {
         replay_lag_bytes: 3,
         unreceived_bytes: 4,

@@ -145,7 +145,7 @@ fn break_pod(instance: &mut Instance) {
 }
 
 fn condition(kind: &str, detail: &str) -> Vec<v1::Condition> {
-    vec![v1::Condition { kind: kind.to_owned(), detail: detail.to_owned(), since_ms: 0 }]
+    vec![v1::Condition { kind: kind.to_owned(), detail: detail.to_owned(), ..Default::default() }]
 }
 
 #[test]

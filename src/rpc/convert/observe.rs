@@ -4,7 +4,9 @@
 use regent_core::id::Revision;
 use regent_core::limits::{MAX_INSTANCES, MAX_TEXT_BYTES};
 use regent_core::role::Lsn;
-use regent_core::role::condition::{Condition, ConditionKind, MAX_CONDITIONS, MAX_DETAIL_BYTES};
+use regent_core::role::condition::{
+    Condition, ConditionKind, MAX_CONDITIONS, MAX_DETAIL_BYTES, OWN_COMMIT_WAITS,
+};
 use regent_core::role::observe::{
     Canary, Discarded, Fork, Gauges, Guarded, MAX_RESTORE_WINDOWS, Observation, Probe, Receiver,
     Restorable, Run, Sender, Sight, Versions, WithoutAgent,
@@ -214,6 +216,7 @@ fn condition_out(condition: &Condition) -> v1::Condition {
         kind: condition.kind.as_str().to_owned(),
         since_ms: condition.since_ms,
         detail: clipped_to(&condition.detail, MAX_DETAIL_BYTES),
+        own_commit_only: condition.is_of_own_commit,
     }
 }
 
@@ -340,8 +343,13 @@ pub fn check(said: String) -> Result<String, Invalid> {
 }
 
 fn condition_in(condition: v1::Condition) -> Result<Condition, Invalid> {
+    let kind = ConditionKind::parse(&condition.kind);
+    // An agent of release 0.3.0 does not send the field, so its sentence is the only evidence.
+    let is_of_own_commit = condition.own_commit_only
+        || kind == ConditionKind::CommitsWait && condition.detail.starts_with(OWN_COMMIT_WAITS);
     Ok(Condition {
-        kind: ConditionKind::parse(&condition.kind),
+        kind,
+        is_of_own_commit,
         since_ms: condition.since_ms,
         detail: text("conditions.detail", &condition.detail)?,
     })

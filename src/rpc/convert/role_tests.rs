@@ -200,7 +200,7 @@ fn observation() -> impl Strategy<Value = Observation> {
         conditions: ConditionKind::ALL
             .into_iter()
             .take((texts.3[1] % 11) as usize)
-            .map(|kind| Condition { kind, since_ms: texts.3[2], detail: "why".into() })
+            .map(|kind| Condition::new(kind, texts.3[2], "why"))
             .collect(),
         check: ["", ":8008", "db1.example.org:8008"][(texts.3[0] % 3) as usize].into(),
         worked: Revision(texts.3[1]),
@@ -431,11 +431,7 @@ proptest! {
             doing: why.clone(),
             problem: why.clone(),
             tampered: why.clone(),
-            conditions: vec![Condition {
-                kind: ConditionKind::DiskFull,
-                since_ms: 1,
-                detail: why,
-            }],
+            conditions: vec![Condition::new(ConditionKind::DiskFull, 1, why)],
             ..Observation::default()
         };
         let back = observation_in(observation_out(&seen)).unwrap();
@@ -472,10 +468,7 @@ fn the_largest_observation_fits_a_message_and_a_larger_one_is_cut_or_refused() {
         doing: text.clone(),
         problem: text.clone(),
         tampered: text.clone(),
-        conditions: vec![
-            Condition { kind: ConditionKind::Other, since_ms: u64::MAX, detail: text };
-            MAX_CONDITIONS + 1
-        ],
+        conditions: vec![Condition::new(ConditionKind::Other, u64::MAX, text); MAX_CONDITIONS + 1],
         ..Observation::default()
     };
     let mut wire = observation_out(&seen);
@@ -483,6 +476,18 @@ fn the_largest_observation_fits_a_message_and_a_larger_one_is_cut_or_refused() {
     assert_eq!(observation_in(wire.clone()).unwrap().sights.len(), MAX_INSTANCES);
     wire.sights.push(wire.sights[0].clone());
     assert_eq!(observation_in(wire).unwrap_err().field, "sights");
+}
+
+#[test]
+fn a_lock_on_the_test_commit_is_known_by_its_field_or_by_the_sentence_of_an_older_agent() {
+    let after_transfer = |condition: Condition| {
+        let seen = Observation { conditions: vec![condition], ..Observation::default() };
+        observation_in(observation_out(&seen)).unwrap().conditions[0].is_of_own_commit
+    };
+    let waits = |detail| Condition::new(ConditionKind::CommitsWait, 1, detail);
+    assert!(after_transfer(Condition { is_of_own_commit: true, ..waits("any sentence") }));
+    assert!(after_transfer(waits("the agent's own commit waits for a lock of process 7")));
+    assert!(!after_transfer(waits("commits wait for standbys")));
 }
 
 #[test]

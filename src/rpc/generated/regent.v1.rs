@@ -2792,6 +2792,9 @@ pub struct Condition {
     /// One sentence for operators.
     #[prost(string, tag = "3")]
     pub detail: ::prost::alloc::string::String,
+    /// For `commits_wait`: a lock blocks the agent's test commit, so clients may still be able to commit.
+    #[prost(bool, tag = "4")]
+    pub own_commit_only: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Receiver {

@@ -92,7 +92,7 @@ impl World {
             let (service, name) = (service_name(), world.name_of(i));
             if world.upkeep.delayed == Some(i) {
                 let (kind, detail) = (ConditionKind::ReplayDelayed, String::new());
-                seen.conditions.push(Condition { kind, since_ms: 0, detail });
+                seen.conditions.push(Condition::new(kind, 0, detail));
             }
             world.coord.facts.observed(&service, &name, seen, Micros(0), now);
             world.coord.reported(&name);

@@ -308,7 +308,7 @@ impl<'a> Survey<'a> {
                 None => _ = self.unknown.insert(key),
                 Some(facts) if facts.expiring.is_empty() => {}
                 Some(facts) => {
-                    let fact = format!("node {node}: {}", facts.expiring.join("; "));
+                    let fact = format!("coordinator {node}: {}", facts.expiring.join("; "));
                     self.add(key, Warning, fact, "regent doctor".to_owned());
                 }
             }

@@ -70,9 +70,11 @@ fn counted(kind: AlertKind, count: usize) -> String {
         AlertKind::Certificate => ("expiring certificate", ""),
         AlertKind::Unprotected => ("service", " with unprotected commits"),
         AlertKind::ClientsRefused => ("service", " with refused clients"),
-        AlertKind::Backup => ("problem", " of backups"),
+        AlertKind::Backup => ("problem", " with backups"),
         AlertKind::Degraded => ("lasting problem", ""),
-        AlertKind::NoQuorum | AlertKind::Test | AlertKind::NoSpareNode => ("node", ""),
+        AlertKind::NoQuorum | AlertKind::Test | AlertKind::NoSpareNode => {
+            ("coordinator problem", "")
+        }
     };
     format!("{count} {noun}{}{rest}", if count == 1 { "" } else { "s" })
 }
@@ -146,7 +148,9 @@ impl Survey<'_> {
             AlertKind::Certificate if part.is_empty() => {
                 format!("{name}: no certificate expires soon")
             }
-            AlertKind::NoSpareNode => "the coordinators can lose a node again".to_owned(),
+            AlertKind::NoSpareNode => {
+                "the cluster can tolerate the loss of a coordinator again".to_owned()
+            }
             _ if summary.is_none() => format!("{name} is no longer declared"),
             AlertKind::Certificate => format!("{name}: no certificate of {part} expires soon"),
             AlertKind::Unprotected
@@ -171,7 +175,7 @@ impl Survey<'_> {
                 .and_then(|it| it.primary.as_ref())
             {
                 Some(primary) => format!("{name} takes writes again, on {primary}"),
-                None => format!("{name} took writes again, and has new trouble"),
+                None => format!("{name} took writes again, but has a new problem"),
             },
         }
     }

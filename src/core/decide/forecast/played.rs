@@ -118,11 +118,9 @@ impl<'p> Played<'p> {
         for event in self.events.iter().filter(|event| event.hits(one)) {
             match (event, one.name == *self.health.primary) {
                 (Event::Crash(_), true) => seen.run = Run::Down,
-                (Event::Shutdown(_), true) => seen.conditions.push(Condition {
-                    kind: ConditionKind::HostStops,
-                    since_ms: 0,
-                    detail: String::new(),
-                }),
+                (Event::Shutdown(_), true) => {
+                    seen.conditions.push(Condition::new(ConditionKind::HostStops, 0, ""))
+                }
                 (Event::Lag(_, ms), false) => {
                     let newest = marks.last().map(|mark| mark.sampled);
                     let held = marks.iter().rev().find(|mark| {

@@ -274,7 +274,7 @@ impl Evidence<'_> {
         let is_open = role.routes_open && seen.serving == role.epoch;
         let first_of = |kinds: &[ConditionKind]| {
             let mut held = kinds.iter().filter_map(|kind| seen.condition(*kind));
-            let found = held.find(|it| !it.is_of_own_commit())?;
+            let found = held.find(|it| !it.is_of_own_commit)?;
             Some(super::problems::condition(primary, found))
         };
         // A busy disk is called stalled after half a second, while commits may still return.
@@ -303,7 +303,7 @@ impl Evidence<'_> {
             None if !is_open => {
                 down(reason!(health_closed, primary), self.failed_primary_step(primary))
             }
-            None => match seen.conditions.iter().find(|it| it.is_of_own_commit()) {
+            None => match seen.conditions.iter().find(|it| it.is_of_own_commit) {
                 Some(lock) => unknown(super::problems::condition(primary, lock), Reason::NONE),
                 None if self.is_postgres() => {
                     unknown(reason!(health_no_commit, primary), reason!(next_explain, service))

@@ -81,7 +81,7 @@ fn what_is_no_standby_is_out_at_once_and_what_may_pass_only_if_it_lasts() {
 #[test]
 fn a_standby_that_replays_nothing_is_out_at_once_and_back_when_it_does() {
     let detail = "why".to_owned();
-    let paused = Condition { kind: ConditionKind::ReplayPaused, since_ms: 0, detail };
+    let paused = Condition::new(ConditionKind::ReplayPaused, 0, detail);
     let paused = Observation { conditions: vec![paused], ..standby(0) };
     let mut judge = counted();
     assert!(!look(&mut judge, &paused, 1_001));

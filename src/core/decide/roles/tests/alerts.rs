@@ -74,7 +74,7 @@ impl Paged {
         for _ in 0..ms / 500 {
             self.site.run(500);
             if let Some(kind) = self.condition.filter(|_| !self.site.bench.agents["a"].cut) {
-                let held = vec![Condition { kind, since_ms: 1, detail: "the cause".into() }];
+                let held = vec![Condition::new(kind, 1, "the cause")];
                 self.site.bench.says("a", |seen| seen.conditions = held);
             }
             let Bench { state, facts, now, .. } = &self.site.bench;

@@ -13,7 +13,7 @@ fn failover(barred: &[&str]) -> Bench {
     bench.open_fence(FenceKind::Failover { verdict: "operator".into(), to: Some(name("b")) });
     for who in barred {
         let (kind, detail) = (ConditionKind::ClientsShutOut, "no rules".to_owned());
-        bench.says(who, |seen| seen.conditions = vec![Condition { kind, since_ms: 1, detail }]);
+        bench.says(who, |seen| seen.conditions = vec![Condition::new(kind, 1, detail)]);
     }
     for who in OTHERS {
         bench.receipt(who, Proof::Recruited, Some(100_000), true);
@@ -54,7 +54,7 @@ fn a_host_that_would_fail_the_application_is_passed_over_and_its_receipt_counts(
         let mut bench = Bench::established(spec(Mode::Quorum));
         bench.open_fence(FenceKind::Failover { verdict: "operator".into(), to: asked.map(name) });
         let detail = "no locale".to_owned();
-        bench.says("b", |seen| seen.conditions = vec![Condition { kind, since_ms: 1, detail }]);
+        bench.says("b", |seen| seen.conditions = vec![Condition::new(kind, 1, detail)]);
         for who in OTHERS {
             bench.receipt(who, Proof::Recruited, Some(100_000), true);
         }
@@ -68,8 +68,7 @@ fn a_primary_whose_host_shuts_down_hands_over_unless_all_hosts_do() {
     for (stopping, hands_over) in [(&["a"][..], true), (&["a", "b", "c"], false), (&["b"], false)] {
         let mut bench = Bench::established(spec(Mode::Quorum));
         for who in stopping {
-            let stops =
-                Condition { kind: ConditionKind::HostStops, since_ms: 1, detail: String::new() };
+            let stops = Condition::new(ConditionKind::HostStops, 1, "");
             bench.says(who, |seen| seen.conditions = vec![stops]);
         }
         bench.proposals();

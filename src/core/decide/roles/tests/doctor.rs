@@ -221,7 +221,7 @@ fn each_flaw_that_an_agent_reports_is_one_finding() {
         ("warning service_degraded", ConditionKind::ConfigInvalid),
         ("critical writes_down", ConditionKind::WritesRefused),
     ] {
-        let held = Condition { kind, since_ms: 0, detail: "the agent's words".into() };
+        let held = Condition::new(kind, 0, "the agent's words");
         it.plant(200, "a", |seen| seen.conditions = vec![held.clone()]).finds(&[wanted]);
     }
     it.plant(200, "a", |seen| seen.canary = None).finds(&["warning writes_unknown"]);

@@ -118,8 +118,7 @@ fn stragglers_of_a_switchover_are_waited_for_from_its_cut_on() {
 fn a_switchover_waits_longer_for_standbys_that_must_restart_to_detach() {
     use crate::role::condition::{Condition, ConditionKind};
     let mut bench = Bench::established(spec(Mode::Quorum));
-    let invalid =
-        Condition { kind: ConditionKind::ConfigInvalid, since_ms: 1, detail: String::new() };
+    let invalid = Condition::new(ConditionKind::ConfigInvalid, 1, "");
     bench.says("b", |seen| seen.conditions = vec![invalid.clone()]);
     bench.switchover(None);
     bench.receipt("a", Proof::Resigned, Some(100_000), true);
@@ -143,7 +142,7 @@ fn a_first_primary_that_cannot_start_is_replaced_by_a_standby() {
     bench.proposals();
     bench.decide_for(&ALL, 30_000);
     assert_eq!(bench.proposals(), [""; 0], "it may still start");
-    let fails = Condition { kind: ConditionKind::StartsFail, since_ms: 1, detail: String::new() };
+    let fails = Condition::new(ConditionKind::StartsFail, 1, "");
     bench.says("a", |seen| seen.conditions = vec![fails.clone()]);
     bench.decide_for(&ALL, 1_000);
     assert_eq!(bench.proposals().first().map(String::as_str), Some("OpenFence"));

@@ -66,8 +66,7 @@ fn with_delayed_c(level: u32) -> Bench {
     spec.instances[2].priority = 0;
     let put = SpecCommand::Put { spec, expect: Expect::Any, settings: Some(Box::new(settings)) };
     bench.apply(Command::Spec(put));
-    let delayed =
-        Condition { kind: ConditionKind::ReplayDelayed, since_ms: 0, detail: String::new() };
+    let delayed = Condition::new(ConditionKind::ReplayDelayed, 0, "");
     bench.says("c", |seen| seen.conditions.push(delayed));
     bench
 }
@@ -97,8 +96,7 @@ fn a_delayed_standby_is_a_copy_only_while_it_streams() {
 #[test]
 fn a_restart_takes_a_delayed_standby_after_the_other_standbys() {
     let mut bench = Bench::established(spec(Mode::Lease));
-    let delayed =
-        Condition { kind: ConditionKind::ReplayDelayed, since_ms: 0, detail: String::new() };
+    let delayed = Condition::new(ConditionKind::ReplayDelayed, 0, "");
     bench.says("b", |seen| seen.conditions.push(delayed));
     ask(&mut bench, RESTART, &[]);
     assert_eq!(told(&bench), ["c"]);

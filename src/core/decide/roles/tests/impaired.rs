@@ -9,7 +9,7 @@ use crate::spec::Mode;
 const ALL: [&str; 3] = ["a", "b", "c"];
 
 fn has(kind: ConditionKind, since_ms: u64) -> impl Fn(&mut Observation) {
-    move |seen| seen.conditions = vec![Condition { kind, since_ms, detail: "the cause".into() }]
+    move |seen| seen.conditions = vec![Condition::new(kind, since_ms, "the cause")]
 }
 
 #[test]

@@ -76,7 +76,7 @@ fn finish(bench: &mut Bench, who: &str) {
 }
 
 fn has(seen: &mut Observation, kind: ConditionKind) {
-    seen.conditions.push(Condition { kind, since_ms: 0, detail: String::new() });
+    seen.conditions.push(Condition::new(kind, 0, ""));
 }
 
 fn check(bench: &Bench, who: &str, streaming: &[&str]) -> Answer {

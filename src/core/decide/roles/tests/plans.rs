@@ -79,7 +79,7 @@ fn no_checkpoint_is_waited_for_where_the_disk_is_full() {
     let mut bench = Bench::established(spec(Mode::Lease));
     let (kind, detail) = (ConditionKind::DiskFull, String::new());
     bench.says("a", |seen| {
-        seen.conditions = vec![Condition { kind, since_ms: 1, detail: detail.clone() }];
+        seen.conditions = vec![Condition::new(kind, 1, detail.clone())];
     });
     announce(&mut bench, Some("c"));
     bench.decide_for(&ALL, TICK);

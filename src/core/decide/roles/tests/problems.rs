@@ -300,7 +300,7 @@ fn with_long_wal() -> Bench {
 fn the_next_failover_names_its_heir_its_loss_and_the_replay_that_it_waits_for() {
     let mut bench = with_long_wal();
     assert_eq!(next_failover(&bench), "If a dies now, b or c takes over and loses nothing.");
-    let held = |kind| Condition { kind, since_ms: 0, detail: String::new() };
+    let held = |kind| Condition::new(kind, 0, "");
     bench.says("b", |seen| seen.conditions = vec![held(ConditionKind::PeerRefuses)]);
     let unfit = "If a dies now, c takes over and loses nothing, but writes may not return: \
                  b cannot log in to its peers.";

@@ -58,7 +58,7 @@ fn a_recovery_that_cannot_help_the_first_commit_delays_no_failover() {
         ("c", |seen| seen.sights.iter_mut().for_each(|it| it.answered_ms = None)),
         ("c", |seen| {
             let (kind, detail) = (ConditionKind::StartsFail, String::new());
-            seen.conditions.push(Condition { kind, since_ms: 0, detail });
+            seen.conditions.push(Condition::new(kind, 0, detail));
         }),
     ];
     for (case, (who, change)) in cases.into_iter().enumerate() {

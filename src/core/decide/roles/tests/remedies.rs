@@ -264,7 +264,7 @@ fn restart_waits() -> Bench {
     super::restarts::ask(&mut bench, WorkKind::Restart { in_place: false }, &[]);
     super::restarts::starts(&mut bench, "b");
     let (kind, detail) = (ConditionKind::StartsFail, String::new());
-    bench.says("b", |seen| seen.conditions = vec![Condition { kind, since_ms: 0, detail }]);
+    bench.says("b", |seen| seen.conditions = vec![Condition::new(kind, 0, detail)]);
     bench.decide_for(&["a", "b", "c"], 2_500);
     bench
 }
@@ -275,7 +275,7 @@ fn rpo_blocks() -> Bench {
         (policy.placement.rpo_ms, policy.placement.on_rpo) = (10_000, OnRpo::Block);
     });
     let (kind, detail) = (ConditionKind::RpoBlocks, String::new());
-    bench.says("a", |seen| seen.conditions = vec![Condition { kind, since_ms: 0, detail }]);
+    bench.says("a", |seen| seen.conditions = vec![Condition::new(kind, 0, detail)]);
     bench
 }
 

@@ -59,7 +59,7 @@ fn a_standby_whose_starts_fail_holds_the_restart_up_until_it_streams() {
     bench.says("b", |seen| {
         let (kind, detail) = (ConditionKind::StartsFail, String::new());
         (seen.run, seen.receiver) = (Run::Down, None);
-        seen.conditions.push(Condition { kind, since_ms: 0, detail });
+        seen.conditions.push(Condition::new(kind, 0, detail));
     });
     for ms in [1_000, 70_000] {
         bench.decide_for(&ALL, ms);

@@ -89,7 +89,7 @@ fn the_policy_sets_the_wait_for_a_silent_host_and_a_stalled_disk_but_not_for_a_d
     let own = |seen| found(PATIENT, Some((seen, 0)), &standby(0, 0, false));
     assert_eq!(own(Observation { run: Run::Down, ..well() }), Verdict::PrimaryProcessDead);
     for (since_ms, want) in [(20_000, Verdict::Healthy), (20_050, Verdict::PrimaryStalled)] {
-        let stall = Condition { kind: ConditionKind::DiskStalled, since_ms, detail: String::new() };
+        let stall = Condition::new(ConditionKind::DiskStalled, since_ms, "");
         assert_eq!(own(Observation { conditions: vec![stall], ..well() }), want);
     }
 }

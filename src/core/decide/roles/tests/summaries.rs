@@ -15,7 +15,7 @@ use crate::decide::summary::{
 use crate::id::{Nonce, SessionId};
 use crate::lease::skew::SkewVerdict;
 use crate::reply::Reply;
-use crate::role::condition::{Condition, ConditionKind, OWN_COMMIT_WAITS};
+use crate::role::condition::{Condition, ConditionKind};
 use crate::role::observe::{Discarded, Run};
 use crate::role::{AgentStart, Armed, Lsn, Proof, Receipt, RpoPromise};
 use crate::spec::{Mode, SyncScope};
@@ -179,11 +179,11 @@ fn a_standby_that_receives_and_does_not_replay_is_a_warning_after_a_minute() {
 #[test]
 fn a_lock_on_the_agents_table_is_no_evidence_that_clients_cannot_write() {
     let mut it = Watched::new(Bench::established(spec(Mode::Quorum)));
-    for (detail, writes) in [(OWN_COMMIT_WAITS, Writes::Unknown), ("commits wait", Writes::Down)] {
-        let kind = ConditionKind::CommitsWait;
+    for (is_of_own_commit, writes) in [(true, Writes::Unknown), (false, Writes::Down)] {
+        let waits = Condition::new(ConditionKind::CommitsWait, 5_000, "commits wait");
         it.bench.says("a", |seen| {
             seen.canary.as_mut().unwrap().returned = None;
-            seen.conditions = vec![Condition { kind, since_ms: 5_000, detail: detail.to_owned() }];
+            seen.conditions = vec![Condition { is_of_own_commit, ..waits.clone() }];
         });
         assert_eq!((it.now().writes, codes(&it.now())), (writes, vec!["health_condition"]));
     }

@@ -89,7 +89,7 @@ fn a_disk_that_finishes_no_write_for_3_s_is_dead_and_a_shorter_stall_changes_not
         (Kind::CommitsWait, 10_300, frozen(10_000), Verdict::PrimaryStalled),
     ];
     for (kind, since_ms, probe, want) in rows {
-        let conditions = vec![Condition { kind, since_ms, detail: String::new() }];
+        let conditions = vec![Condition::new(kind, since_ms, "")];
         let own = Observation { run: Run::Primary, probe, conditions, ..Observation::default() };
         let facts = standbys(&[("a", own.clone(), 0), ("b", sees(), 0), ("c", sees(), 0)]);
         assert_eq!(found(&facts), want, "{own:?}");
