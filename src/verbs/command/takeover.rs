@@ -22,23 +22,24 @@ const TELL_AFTER: Duration = Duration::from_secs(1);
 /// Options of `takeover`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Regent cannot fence the source. So a takeover always needs an approval that the source's manager and servers
-stay stopped, and it is refused while a listed host takes writes.
+Regent cannot fence the source. A takeover therefore always needs an approver to confirm that the
+source's servers and its HA manager will stay stopped. It is refused while any source host accepts
+writes.
 
 Examples:
-  regent takeover orders --prepare --reason 'move from Patroni'   # approvers can answer beforehand
+  regent takeover orders --prepare --reason 'move from Patroni'   # request approval in advance
   regent takeover orders --reason 'move from Patroni'             # after the source has stopped
 ")]
 pub struct Args {
     /// The service
     service: String,
-    /// Reason, for the audit chain
+    /// Reason, which is recorded in the audit log
     #[arg(long)]
     reason: String,
-    /// Only open the approval request; the service goes on following
+    /// Only open the approval request; the service keeps following the source
     #[arg(long)]
     prepare: bool,
-    /// Stop waiting after this time, with exit code 1. The takeover goes on
+    /// Stop waiting after this time, with exit code 1. The takeover continues
     #[arg(long, value_name = "TIME", default_value = "15m", value_parser = duration::parse)]
     within: Duration,
 }
@@ -79,7 +80,9 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
                         "the takeover of {service} is refused: {}",
                         outside.refusal
                     ))
-                    .hint(format!("{service} goes on following; run the command again")));
+                    .hint(format!(
+                        "{service} still follows the source; fix the cause and try again"
+                    )));
                 }
                 if let Some(role) =
                     answer.role.as_ref().filter(|it| it.holder_live && it.routes_open)
@@ -92,12 +95,15 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
                     });
                     return Ok(());
                 }
-                let line = answer.report.last().map(|it| it.text.clone()).unwrap_or_default();
-                let line =
-                    if line.contains("for approval") { question(&service, &asked) } else { line };
-                if line != told && began.elapsed() >= TELL_AFTER {
-                    context.out.note(&line);
-                    told = line;
+                let step = answer.report.last().map(|it| it.text.clone()).unwrap_or_default();
+                let awaits_approval = asked.id != 0 && asked.answer.is_none();
+                let progress = match awaits_approval {
+                    true => format!("{step}\n{}", question(&service, &asked)),
+                    false => step,
+                };
+                if progress != told && began.elapsed() >= TELL_AFTER {
+                    context.out.note(&progress);
+                    told = progress;
                 }
             }
             Err(error) if error.kind != Kind::Unreachable => return Err(error),
@@ -105,9 +111,9 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }
-    Err(CliError::refused(format!("{service} takes no writes after {within:?}")).hint(format!(
-        "the takeover goes on, and `regent explain {service}` says what it waits for"
-    )))
+    Err(CliError::refused(format!("{service} is not accepting writes after {within:?}")).hint(
+        format!("the takeover continues; `regent explain {service}` shows what it is waiting for"),
+    ))
 }
 
 fn question(service: &str, asked: &v1::Approval) -> String {
@@ -115,7 +121,7 @@ fn question(service: &str, asked: &v1::Approval) -> String {
     match asked.answer.as_ref().filter(|it| it.granted) {
         Some(answer) => format!("approval {id} is granted by {}", answer.by),
         None => format!(
-            "approval {id}: {question}\nan approver answers: regent approve {service} {id} --reason TEXT"
+            "approval {id}: {question}\nto approve it, run: regent approve {service} {id} --reason TEXT"
         ),
     }
 }
