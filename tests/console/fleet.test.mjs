@@ -104,11 +104,11 @@ test("a pair, a service without agents and a wrong link have their screens", asy
 });
 
 test("a team can only read, and only a lab of the demo has faults", async () => {
-  await go(page, "audit", "observer/team may not read the audit chain");
+  await go(page, "audit", "observer/team is not allowed to read the audit log");
   await go(page, "fleet/db0", "Sync set");
   assert.equal(await page.locator("main button, .lab").count(), 0);
   assert.equal((await team.api("do/preview", { service: "db0", to: "" })).status, 403);
-  await assert.rejects(regent([...LAB, ...options]), /needs an observer's certificate/);
+  await assert.rejects(regent([...LAB, ...options]), /requires a certificate with the observer role/);
   const own = await serve([...LAB, "console"]);
   assert.equal((await own.api("do/fault", { action: "kill", target: "all" })).status, 404);
 });

@@ -61,7 +61,7 @@ guards.lag_ms = 15000`);
   await regent([...LAB, "drill", "add", `${dir}/region.toml`, "--reason", "daily"]);
   await go(page, "recovery/orders", "due now");
   const probe = start([...LAB, "drill", "probe", "orders", "--dsn", `user=${user} password=${password} dbname=${dbname}`]);
-  await go(page, "approvals", "it resigned");
+  await go(page, "approvals", "confirmed a clean shutdown");
   await inspect(page, "drill-request");
   const [{ approval }] = (await regent([...LAB, "approvals", "list"])).operations;
   await regent([...LAB, "approve", "orders", String(approval.id), "--reason", "drill"]);
@@ -234,7 +234,7 @@ test("a console process that hangs leaves nothing green", async () => {
 test("without a leader, writes are unknown and a new tab has the last primary", async () => {
   const { to } = await newest();
   await press(page, "Kill region ap");
-  await sees(page.locator(".alarm"), "Writes are unknown");
+  await sees(page.locator(".alarm"), "Write status is unknown");
   await page.reload();
   await sees(page.locator(`[data-name=${to}]`), "last primary");
   for (const [path, text] of [["fleet/orders", "last primary"], ["coordinators", "1 of 3"], ["fleet", "last known"]]) {
@@ -247,7 +247,7 @@ test("without a leader, writes are unknown and a new tab has the last primary", 
 test("the demo removes its lab, and the page says that the console is gone", async () => {
   await stop(demo.child);
   assert.deepEqual([demo.child.exitCode, existsSync(dir)], [0, false]);
-  await sees(page.locator(".alarm"), "the console process does not answer");
+  await sees(page.locator(".alarm"), "the console process is not responding");
 });
 
 test("no screen had an error, an overflow or a finding of axe", () => assert.deepEqual(troubles, []));

@@ -13,7 +13,7 @@ DRIVER = ["/usr/bin/python3", str(Path(__file__).resolve().parents[2] / "docs/ex
 
 class MariaDB(unittest.TestCase):
     def test_the_driver_passes_the_check(self):
-        self.assertIn("the driver passes all", run("driver", "check", "--", *DRIVER))
+        self.assertIn("the driver passed all", run("driver", "check", "--", *DRIVER))
 
     def test_a_drill_loses_no_row(self):
         directory = Path(self.enterContext(tempfile.TemporaryDirectory()))

@@ -167,21 +167,26 @@ async fn two_people_and_a_fence_hook_take_a_service_out_of_a_region_that_is_gone
         cluster.json(&["moves", "list"])["moves"][0]["id"].clone(),
     );
     let approve = format!("approve orders {id} --reason fire");
-    says(&cluster, ann, &approve, "cannot approve it too");
-    says(&cluster, cy, &approve, "yes so far: approver/cy");
+    says(&cluster, ann, &approve, "cannot also approve it");
+    says(&cluster, cy, &approve, "approved so far: approver/cy");
     says(
         &cluster,
         cy,
         &format!("approvals withdraw orders {id} --reason doubt"),
-        "yes so far: none",
+        "approved so far: none",
     );
-    says(&cluster, bob, &approve, "yes so far: approver/bob");
-    says(&cluster, cy, "approvals show orders", "nothing is fenced yet");
+    says(&cluster, bob, &approve, "approved so far: approver/bob");
+    says(&cluster, cy, "approvals show orders", "has not started to fence");
     cluster.kill(cluster.leader().await).await;
     let all = format!("moves approve {of_move} --reason fire --max-loss");
-    says(&cluster, cy, &format!("{all} 1=5s"), "its loss has no bound");
+    says(&cluster, cy, &format!("{all} 1=5s"), "may lose an unknown amount of data");
     assert_eq!(read("ipmitool.out"), "");
-    says(&cluster, cy, &format!("{all} 1=any"), "have your yes: [orders]");
+    says(
+        &cluster,
+        cy,
+        &format!("{all} 1=any"),
+        "you approved the failover of 1 services: [orders]",
+    );
     until("the end of the move", async || {
         cluster.json(&["moves", "list"])["moves"][0]["end"] == "1 service has moved"
     })
@@ -192,7 +197,12 @@ async fn two_people_and_a_fence_hook_take_a_service_out_of_a_region_that_is_gone
 
     std::fs::write(&file, DECLARATION.replace("two_person = true", "two_person = false")).unwrap();
     for approver in [bob, cy] {
-        says(&cluster, ann, &format!("services apply -f {file}"), "needs approvers other than ann");
+        says(
+            &cluster,
+            ann,
+            &format!("services apply -f {file}"),
+            "needs approval from approvers other than ann",
+        );
         says(
             &cluster,
             approver,
@@ -262,7 +272,7 @@ async fn after_a_denial_the_suggested_commands_lead_to_a_new_primary() {
     for screen in [&["approvals", "show", "orders"][..], &["explain", "orders"]] {
         assert_eq!(suggested(&cluster, screen).as_ref(), Some(&again), "{screen:?}");
     }
-    says(&cluster, ann, &again, "has begun");
+    says(&cluster, ann, &again, "has started");
     says(&cluster, bob, &step("approve orders").await, "is granted");
     let switchover = "switchover orders --reason so";
     says(&cluster, ann, switchover, "`regent status SERVICE` shows");

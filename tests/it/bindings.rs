@@ -15,7 +15,7 @@ async fn a_bound_identity_reads_and_changes_only_its_own_services_and_elections(
     let theirs = file(&cluster, "theirs", "tags = ['red']");
     well(&cluster, &["services", "apply", "-f", &theirs]);
     well(&cluster, &["election", "prefer", "red/cron", "--zone", "a"]);
-    says(&cluster, BOB, "can switchover theirs", "yes: the role operator has the right");
+    says(&cluster, BOB, "can switchover theirs", "yes: the role operator has the permission");
     says(&cluster, BOB, "bindings set operator/bob --tag red", "may not");
     says(&cluster, ROOT, "bindings set operator/bob --tag blue --election-prefix blue/", "blue/*");
     says(&cluster, ROOT, "bindings set client/* --nothing", "client/*");
@@ -44,7 +44,10 @@ async fn a_bound_identity_reads_and_changes_only_its_own_services_and_elections(
     ] {
         let out = person(&cluster, BOB.0, BOB.1, line).output().unwrap();
         let said = String::from_utf8_lossy(&out.stderr);
-        assert!(out.status.code() == Some(1) && said.contains("has no right on"), "{line}: {said}");
+        assert!(
+            out.status.code() == Some(1) && said.contains("has no access to"),
+            "{line}: {said}"
+        );
     }
     for (line, mine) in [
         ("services list", "own"),
@@ -63,20 +66,20 @@ async fn a_bound_identity_reads_and_changes_only_its_own_services_and_elections(
         &cluster,
         (Role::Client, "any"),
         "election campaign blue/cron",
-        "client/* is bound to nothing",
+        "client/* is restricted to no service and no election",
     );
     says(
         &cluster,
         (Role::Client, "any"),
         "can apply own --identity operator/bob",
-        "only for its own",
+        "may only look up its own",
     );
-    says(&cluster, (Role::Router, "lb"), "routes theirs", "has no right on service theirs");
+    says(&cluster, (Role::Router, "lb"), "routes theirs", "has no access to service theirs");
     says(
         &cluster,
         ROOT,
         "can apply theirs --identity operator/bob",
-        "no: operator/bob has no right",
+        "no: operator/bob has no access",
     );
     // A node records such refusals once a second.
     until("a refused read in the audit chain", async || {

@@ -86,5 +86,5 @@ async fn no_answer_has_a_secret_and_its_placeholder_keeps_it() {
 
     fs::write(&path, shown.replace("\"one\"", "\"copy\"")).unwrap();
     let out = cluster.verb(&["services", "apply", "-f", &path]);
-    assert!(String::from_utf8_lossy(&out.stderr).contains("no stored secret"), "{out:?}");
+    assert!(String::from_utf8_lossy(&out.stderr).contains("no secret is stored"), "{out:?}");
 }

@@ -38,7 +38,7 @@ async fn a_leader_told_to_stop_hands_over_first_and_ends_with_exit_code_0() {
     let gap = writers.longest_gap();
     assert!(status.success(), "SIGTERM ended the node with {status}");
     let text = said(cluster.lab.node(own_id).unwrap());
-    assert!(text.contains("leadership handed over"), "nothing was handed over: {text}");
+    assert!(text.contains("transferred Raft leadership"), "nothing was handed over: {text}");
     assert_ne!(cluster.leader().await, own_id);
     assert!(gap < LONGEST_GAP, "writes stood still for {gap:?}");
     cluster.restart(own_id);

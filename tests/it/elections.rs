@@ -27,14 +27,14 @@ async fn a_lease_moves_from_a_holder_to_the_next_by_verbs_alone() {
     watch.line(|line| line["election"]["holder"]["value"] == "one again");
     let other = publish("1.1", "forged");
     assert_eq!(other.status.code(), Some(1), "a wrong epoch proclaimed");
-    assert!(text(&other).contains("stale"), "{}", text(&other));
+    assert!(text(&other).contains("out of date"), "{}", text(&other));
     // The name of this request in the node's log.
     assert!(text(&other).contains("\n  request "), "{}", text(&other));
 
     // A second client waits. When the first one is told to stop, it resigns, and the lease moves.
     let once = cluster.verb(&["election", "campaign", "billing"]);
     assert_eq!(once.status.code(), Some(1));
-    assert!(text(&once).contains("another client leads"), "{}", text(&once));
+    assert!(text(&once).contains("another client is the leader"), "{}", text(&once));
     let mut two = Follow::start(&cluster, &[&campaign[..], &["two"]].concat());
     two.line(|line| line["event"] == "waiting");
     let queued = |line: &serde_json::Value| {

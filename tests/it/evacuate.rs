@@ -153,7 +153,7 @@ async fn people_resume_a_move_leave_a_service_out_and_open_the_zone_again() {
     };
     says("pause shop-0 --reason backup", "paused");
     says("pause shop-1 --reason backup", "paused");
-    says("evacuate --zone a --reason storm", "it is paused by");
+    says("evacuate --zone a --reason storm", "has paused the service");
     let id = cluster.json(&["moves", "list"])["moves"][0]["id"].clone();
     says(&format!("moves skip {id} shop-9 --reason later"), "shop-9");
     says(&format!("moves skip {id} shop-1 --reason later"), "skipped");

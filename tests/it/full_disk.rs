@@ -80,12 +80,12 @@ async fn a_node_with_a_full_disk_says_so_and_recovers_by_itself_when_there_is_sp
         let text = String::from_utf8_lossy(&out.stdout).into_owned();
         let Ok(status) = serde_json::from_str::<serde_json::Value>(&text) else { return false };
         let warnings = status["warnings"].to_string();
-        warnings.contains(&format!("node {victim}: storage: no space left"))
+        warnings.contains(&format!("coordinator {victim}: storage: no disk space left"))
     })
     .await;
     until("the node to call itself not ready", async || {
         let (code, why) = readiness(&cluster, victim);
-        code == 503 && why.contains("storage: no space left")
+        code == 503 && why.contains("storage: no disk space left")
     })
     .await;
     // The others go on without it, and are well.
@@ -127,9 +127,9 @@ async fn when_a_majority_has_full_disks_writes_are_refused_by_name_and_go_on_wit
         let refused = mark(&brief, &format!("mark/full/{tried}")).await;
         refused.is_err_and(|error| {
             let text = error.to_string();
-            text.contains("a majority of the nodes cannot write")
-                && text.contains("node 2: no space left")
-                && text.contains("node 3: no space left")
+            text.contains("a majority of the coordinators cannot write")
+                && text.contains("coordinator 2: no disk space left")
+                && text.contains("coordinator 3: no disk space left")
         })
     })
     .await;

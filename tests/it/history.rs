@@ -131,7 +131,7 @@ async fn a_lost_history_is_fetched_from_others_and_what_nobody_has_is_named() {
     // The state is still saved, and both commands name the records that the file lacks.
     let file = cluster.scratch.path().join("partial");
     let taken = cluster.verb(&["backup-state", "-f", file.to_str().unwrap()]);
-    let warning = "warning: the backup lacks records 1 to ";
+    let warning = "warning: the backup is missing records 1 to ";
     assert!(taken.status.success() && both(&taken).contains(warning), "{}", both(&taken));
     let (code, text) = restore(&new_config(&cluster, 9).0, &file, &[]);
     assert!(code == Some(0) && text.contains("INCOMPLETE"), "{text}");
@@ -161,7 +161,7 @@ async fn the_chain_outlives_restores_and_verifies_from_the_anchor_of_a_retention
     let (cut, bytes) = (backup.with_extension("cut"), std::fs::read(&backup).unwrap());
     std::fs::write(&cut, &bytes[..bytes.len() - 1_000]).unwrap();
     let (code, text) = restore(&config, &cut, &["--yes"]);
-    assert!(code == Some(2) && text.contains("cut short"), "{text}");
+    assert!(code == Some(2) && text.contains("truncated"), "{text}");
     assert_eq!(restore(&config, &cut, &["--state-only"]).0, Some(0));
     let (code, text) = restore(&config, &backup, &["--yes"]);
     assert_eq!(code, Some(0), "the refused restore has left files: {text}");

@@ -139,7 +139,7 @@ async fn a_node_without_a_majority_is_not_ready_until_it_has_one_again() {
     }
     until("it says what is missing", async || {
         let (code, why) = readiness(&cluster, left);
-        code == 503 && why.contains("majority: no majority of the nodes answers")
+        code == 503 && why.contains("majority: a majority of the coordinators is unreachable")
     })
     .await;
     let out = cluster.verb(&["status", "-o", "json"]);

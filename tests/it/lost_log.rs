@@ -15,8 +15,8 @@ async fn a_node_whose_log_was_deleted_does_not_start_until_it_is_put_back() {
     let status = own.exit().await;
     assert!(!status.success(), "it started without its log");
     let text = said(&node);
-    assert!(text.contains("the log is missing"), "{text}");
-    assert!(text.contains("new node id"), "no way out is named: {text}");
+    assert!(text.contains("the Raft log is missing"), "{text}");
+    assert!(text.contains("new coordinator id"), "no way out is named: {text}");
     // It refused before it made anything that would look like a log.
     assert!(!log.join("log").exists(), "an empty log was made");
     let _ = std::fs::remove_dir_all(&log);

@@ -75,11 +75,11 @@ async fn remove(cluster: &mut Cluster, id: u64) {
     assert!(member(cluster, id).is_none(), "node {id} is a member still");
     until("the removed node to say why it is out", async || {
         let (code, why) = readiness(cluster, id);
-        code == 503 && why.contains("no member of the cluster any more")
+        code == 503 && why.contains("was removed from the cluster")
     })
     .await;
     let log = said(cluster.lab.node(id).unwrap());
-    assert!(log.contains("no member of the cluster any more"), "{log}");
+    assert!(log.contains("was removed from the cluster"), "{log}");
     cluster.signal(id, Fault::Terminate);
     let process = cluster.lab.node(id).unwrap().process.clone().unwrap();
     assert!(process.wait_gone(PATIENCE).await, "a removed node does not stop");

@@ -16,7 +16,7 @@ async fn with_inbox(what: &str, nodes: u64) -> (Cluster, Inbox) {
     until("the receiver in the outbox", async || {
         let said = cluster.verb(&["notify", "status", "-o", "json"]).stdout;
         let said = String::from_utf8_lossy(&said);
-        said.contains("\"hook\"") && !said.contains("not in the outbox yet")
+        said.contains("\"hook\"") && !said.contains("not queued for this receiver yet")
     })
     .await;
     (cluster, inbox)

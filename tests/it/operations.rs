@@ -28,7 +28,8 @@ async fn a_watch_says_that_no_leader_answers_and_prints_the_operations_after_tha
     .await;
 
     cluster.kill(1).await;
-    until("the warning", async || read(&said).contains("no leader answers")).await;
+    until("the warning", async || read(&said).contains("the leading coordinator is unreachable"))
+        .await;
     let line_count = read(&printed).matches("evacuat").count();
     cluster.restart(1);
     cluster.ready().await;

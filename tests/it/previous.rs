@@ -114,7 +114,13 @@ async fn outrun(cluster: &Cluster) {
 }
 
 fn installed(cluster: &Cluster, id: u64) -> usize {
-    said(cluster.lab.node(id).unwrap()).matches("installing a snapshot").count()
+    let log = said(cluster.lab.node(id).unwrap());
+    count(&log, ["installing a snapshot", "installing a Raft snapshot"])
+}
+
+/// How often a log has a message, in the wording of either release.
+fn count(log: &str, wordings: [&str; 2]) -> usize {
+    wordings.iter().map(|words| log.matches(words).count()).sum()
 }
 
 async fn three_nodes(what: &str, program: &Program) -> Cluster {
@@ -233,7 +239,9 @@ async fn the_successor_of_the_last_old_node_keeps_the_way_back_open() {
         assert!(cluster.connections.status(2).await.unwrap().feature_level < FEATURE_LEVEL);
     }
     let logs = cluster.lab.nodes.iter().filter_map(|node| std::fs::read_to_string(&node.log).ok());
-    assert_eq!(logs.collect::<String>().matches("keeping the feature level").count(), 1);
+    let wordings =
+        ["keeping the feature level", "not raising the feature level, because a coordinator"];
+    assert_eq!(count(&logs.collect::<String>(), wordings), 1);
     program.install_previous();
     cluster.restart(successor);
     until("a vote for the successor", async || {
@@ -426,7 +434,7 @@ async fn a_restore_and_its_first_yes_stay_open_while_the_level_rises() {
     // The previous release verifies the records with codes too.
     let mut verify = std::process::Command::new(&program.previous);
     verify.args(["lab", "exec", "--dir"]).arg(&cluster.lab.dir).args(["--", "audit", "verify"]);
-    assert!(well(&verify.output().unwrap()).contains("the chain verifies"));
+    assert!(well(&verify.output().unwrap()).contains("chain verifies: "));
 }
 
 /// Release 0.2.0 has left a history file that runs backwards after a restore to before a role change.

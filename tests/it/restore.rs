@@ -220,7 +220,7 @@ async fn two_restores_of_one_backup_raise_epochs_differ_and_void_what_was_held()
         let config_text = config.to_str().unwrap();
         // The dry run writes nothing.
         let dry = succeed(&["restore", "--config", config_text, "--from", file]);
-        assert!(dry.contains("ttl waited out") && dry.contains("10m"), "{dry}");
+        assert!(dry.contains("new leases wait for TTL") && dry.contains("10m"), "{dry}");
         assert!(!config.with_file_name("data").join("raft").exists());
         let hold = ["--hold-grants", "1s"];
         let restore = ["restore", "--config", config_text, "--from", file, "--yes"];
@@ -269,7 +269,7 @@ async fn the_survivor_of_a_lost_majority_goes_on_in_a_new_incarnation() {
     let refused = run(&["recover", "--config", &config, "--yes"]);
     assert_eq!(refused.status.code(), Some(1), "{}", both(&refused));
     let why = both(&refused);
-    assert!(why.contains("node 2, 3 still answers"), "{why}");
+    assert!(why.contains("coordinator 2, 3 is still running"), "{why}");
     for node in &cluster.lab.nodes[1..] {
         cluster.kill(node.id).await;
     }

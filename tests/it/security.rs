@@ -96,7 +96,7 @@ async fn an_export_that_fails_leaves_the_earlier_one() {
     cluster.kill(1).await;
     let failed = cluster.verb(&[&export[..], &["--timeout", "200ms"]].concat());
     let said = String::from_utf8_lossy(&failed.stderr);
-    assert!(!failed.status.success() && said.contains("audit chain"), "{said}");
+    assert!(!failed.status.success() && said.contains("audit log"), "{said}");
     assert_eq!(std::fs::read_to_string(&file).unwrap(), earlier);
 
     // A shell's `>` leaves an empty file instead.
@@ -115,11 +115,12 @@ async fn a_line_that_denies_no_certificate_fails_the_check_and_no_start() {
     std::fs::write(list, "spiffe://elsewhere/operator/bob\n").unwrap();
     let check = cluster.verb(&["server", "--check", "--config", node.config.to_str().unwrap()]);
     let said = String::from_utf8_lossy(&check.stderr);
-    assert!(check.status.code() == Some(2) && said.contains("line 1 denies no"), "{said}");
+    assert!(check.status.code() == Some(2) && said.contains("line 1 cannot match any"), "{said}");
     cluster.kill(node.id).await;
     let _own = crate::own::Own::instead(&mut cluster, node.id);
     crate::cluster::until("the warning", async || {
-        String::from_utf8_lossy(&cluster.verb(&["status"]).stdout).contains("line 1 denies no")
+        String::from_utf8_lossy(&cluster.verb(&["status"]).stdout)
+            .contains("line 1 cannot match any")
     })
     .await;
 }

@@ -31,7 +31,7 @@ async fn a_declaration_is_applied_once_shown_watched_changed_by_compare_and_set_
     assert_eq!(again["service"]["changed"], revision, "{again}");
     let plain = cluster.verb(&["services", "apply", "-f", ORDERS]);
     let said = String::from_utf8_lossy(&plain.stdout).into_owned();
-    assert!(said.contains("was declared so already"), "{said}");
+    assert!(said.contains("already matches this declaration"), "{said}");
     let dry = cluster.json(&["services", "apply", "-f", ORDERS, "--dry-run"]);
     assert_eq!(dry["changed"], false, "{dry}");
 
@@ -50,7 +50,7 @@ async fn a_declaration_is_applied_once_shown_watched_changed_by_compare_and_set_
     let lost = cluster.verb(&["services", "apply", "-f", changed, "--expect-revision", &stale]);
     assert_eq!(lost.status.code(), Some(1), "{}", text(&lost));
     let why = text(&lost);
-    assert!(why.contains(&format!("was changed at revision {revision}")), "{why}");
+    assert!(why.contains(&format!("it is at revision {revision}")), "{why}");
     assert!(why.contains("hint: "), "{why}");
     let force = revision.to_string();
     let won = cluster.json(&["services", "apply", "-f", changed, "--expect-revision", &force]);
@@ -124,17 +124,17 @@ async fn a_policy_that_cannot_be_kept_is_refused_with_the_example_that_shows_it(
         // Two of three in one zone: with it go the primary and a member of its set.
         (
             with("zone = \"b\"", "zone = \"a\""),
-            "without zone eu/a, the primary pg1",
-            "2 must be reached",
+            "if zone eu/a is lost while pg1 is the primary",
+            "must reach 2",
         ),
         (with("zone = \"c\", ", ""), "instances[2].locality.zone", "survive = \"zone\" needs it"),
-        (policy("sync_standbys = 3"), "3 acknowledgements from 2 standbys cannot be", "declare 4"),
-        (policy("min_sync_standbys = 2"), "2 is above sync_standbys 1", "lower it"),
         (
-            policy("max_failover_scope = \"zone\""),
-            "does not survive the loss of a zone",
-            "widen it",
+            policy("sync_standbys = 3"),
+            "cannot wait for 3 standbys, because the primary would have only 2",
+            "declare 4",
         ),
+        (policy("min_sync_standbys = 2"), "2 is greater than sync_standbys (1)", "lower it"),
+        (policy("max_failover_scope = \"zone\""), "cannot survive the loss of a zone", "widen it"),
         (
             with("mode = \"quorum\"", "mode = \"lease\"\nsync_standbys = 1"),
             "policy.sync_standbys",
@@ -174,7 +174,7 @@ fn a_placement_that_cannot_be_kept_changes_nothing(cluster: &Cluster) {
         (claim("region"), ["policy.survive", "without region eu", "use sync_scope = \"any\""]),
         (
             "data_regions = [\"eu\"]".to_owned(),
-            ["instances[2].locality.region", "outside data_regions", "ask an admin"],
+            ["instances[2].locality.region", "not in data_regions", "ask an admin"],
         ),
     ];
     for (policy, parts) in cases {
@@ -186,5 +186,8 @@ fn a_placement_that_cannot_be_kept_changes_nothing(cluster: &Cluster) {
     }
     let warned = apply(&claim("any"));
     let why = text(&warned);
-    assert!(warned.status.success() && why.contains("without region us, commits of pg1"), "{why}");
+    assert!(
+        warned.status.success() && why.contains("if region us is lost, commits on pg1"),
+        "{why}"
+    );
 }

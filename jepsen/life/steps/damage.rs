@@ -54,7 +54,9 @@ pub fn other_system(world: &mut World, pick: u64) -> Done {
     world.power_on(&name)?;
     let log = world.stage.log(&name);
     world.eventually("the agent names the other system", |_| {
-        fs::read_to_string(&log).is_ok_and(|it| it.contains("is of database system"))
+        // The previous release has the first wording.
+        let wordings = ["is of database system", "system identifier"];
+        fs::read_to_string(&log).is_ok_and(|it| wordings.iter().any(|words| it.contains(words)))
     })?;
     if !data.join("PG_VERSION").exists() || data.join("standby.signal").exists() {
         return Err(Stop::Wrong("effect", "the agent has changed another system's data".into()));

@@ -158,7 +158,7 @@ pub fn drill(world: &mut World, _: u64) -> Done {
 pub fn back(world: &mut World, _: u64) -> Done {
     let kept_ms = world.kept_ms.ok_or(Stop::Skipped("no data is kept"))?;
     // A host that was added or replaced since has no kept data.
-    world.current.may_refuse = &["no kept data", "keeps no data"];
+    world.current.may_refuse = &["no kept data", "no previous data", "keeps no data"];
     cut_over(world, &format!("database back {} --yes --reason life", world.service), Some(kept_ms))
 }
 

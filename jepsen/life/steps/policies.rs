@@ -141,7 +141,13 @@ pub fn schedule_drill(world: &mut World, pick: u64) -> Done {
     let drill = ended(world).doing("find the drill")?;
     world.effect("the primary is at home", |world| world.primaries() == [home.clone()])?;
     // Without a spare standby, commits would wait for the lost one.
-    world.current.may_refuse = &["would wait for a standby", "takes no writes"];
+    world.current.may_refuse = &[
+        "would wait for a standby",
+        "waiting for a synchronous standby",
+        "takes no writes",
+        "is not accepting writes",
+        "does not accept writes",
+    ];
     match drill["outcome"] == "passed" {
         true => Ok(()),
         false => Err(Stop::Refused(format!("`regent drill probe`: {}", drill["reason"]))),

@@ -64,7 +64,8 @@ pub fn abort_restart(world: &mut World, pick: u64) -> Done {
     world.regent(&format!("restart {service} --no-wait --reason life"))?;
     world.pass(std::time::Duration::from_millis(pick % 1_500))?;
     // The restart may be over, or its switchover beyond the fence.
-    world.current.may_refuse = &["no operation", "nothing", "cannot go back", "is over"];
+    world.current.may_refuse =
+        &["no operation", "nothing", "cannot go back", "is over", "has ended"];
     world.regent(&format!("operations abort {service} --reason life"))?;
     world.effect("no restart is open", |world| {
         !each(&world.glance("operations list --open")["operations"])

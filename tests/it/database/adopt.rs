@@ -160,13 +160,13 @@ async fn a_running_cluster_with_a_standby_is_adopted_and_fails_over_with_its_row
     let (seen, done) = adopt(first, &["--yes", "--replace-access"]);
     assert!(!done && lines(&seen["obstacles"]).contains("--interrupt"), "{seen}");
     let (seen, done) = adopt(second, &["--yes", "--replace-access", "--interrupt"]);
-    assert!(!done && lines(&seen["obstacles"]).contains("primary's host"), "{seen}");
+    assert!(!done && lines(&seen["obstacles"]).contains("adopt the primary first"), "{seen}");
     load.progress(100).await;
 
     // `--prepare` comes first, because it interrupts no client: the primary goes on while its
     // standbys are adopted.
     let (seen, done) = adopt(second, &["--yes", "--replace-access", "--prepare"]);
-    assert!(!done && lines(&seen["obstacles"]).contains("only a primary"), "{seen}");
+    assert!(!done && lines(&seen["obstacles"]).contains("only on a running primary"), "{seen}");
     let (seen, done) = adopt(first, &["--yes", "--replace-access", "--prepare"]);
     assert!(done && seen["prepared"] == true && seen["adopted"] == false, "{seen}");
     for other in &instances[1..] {

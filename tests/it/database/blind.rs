@@ -89,7 +89,7 @@ async fn a_paused_lease_primary_does_not_end_with_its_lease_and_the_pause_can_en
     };
     say("pause");
     until("the fencer to be disarmed", async || {
-        rig.log(primary).contains("the primary keeps running after its lease ends")
+        rig.log(primary).contains("paused; the primary will keep running")
     })
     .await;
 

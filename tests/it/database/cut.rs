@@ -381,7 +381,7 @@ async fn cut_off_from_the_coordinators_only(what: &str, mode: Mode) {
     network(&rig).cut(&[Cut { who: name.clone(), from, one_way: false }]).unwrap();
     until("status to say that the route is kept", async || {
         let said = rig.cluster.verb(&["status", SERVICE]).stdout;
-        String::from_utf8_lossy(&said).contains("keep its write route")
+        String::from_utf8_lossy(&said).contains("keep routing writes to")
     })
     .await;
     for node in &rig.cluster.lab.nodes {
@@ -431,7 +431,7 @@ pub fn attached(rig: &Rig, at: usize) -> u64 {
     let mut newest = (String::new(), 0);
     for node in &rig.cluster.lab.nodes {
         let log = std::fs::read_to_string(&node.log).unwrap_or_default();
-        let mine = |line: &&str| line.contains("an agent is attached") && line.contains(&field);
+        let mine = |line: &&str| line.contains("an agent has connected") && line.contains(&field);
         // Lines begin with their time, which is in order as text.
         let last = log.lines().rfind(mine).unwrap_or_default();
         newest = newest.max((last.to_owned(), node.id));

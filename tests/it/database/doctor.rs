@@ -122,11 +122,11 @@ async fn a_caller_gets_all_pages_of_its_own_services_and_hears_of_certificates()
     let json: Value = serde_json::from_slice(&out.stdout).unwrap();
     assert_eq!(json["services"].as_array().unwrap().len(), 51);
     assert_eq!(json["findings"][0]["code"], "no_spare_node");
-    refused(&observer(cluster, "doctor theirs"), "no right");
+    refused(&observer(cluster, "doctor theirs"), "no access");
     refused(&admin(cluster, "doctor absent"), "absent");
 
     expire_soon(cluster, "node", "1");
-    shows(cluster, &["the certificate of node 1 expires in"], &[]).await;
+    shows(cluster, &["the certificate of coordinator 1 expires in"], &[]).await;
     expire_soon(cluster, "admin", "lab");
     refused(&admin(cluster, "doctor"), "your certificate expires in");
 }

@@ -105,7 +105,7 @@ async fn a_drill_goes_to_another_region_and_home_under_load_within_its_targets()
     let rig = Rig::up_over_regions("drill-regions", Layout::SMALL).await;
     let (home, load) = (rig.redundant().await, Load::start(&rig).await);
     says(&rig, "simulate --region-down eu", "a failover needs approval: promote pg4");
-    says(&rig, "simulate --region-down eu,ap", "no majority");
+    says(&rig, "simulate --region-down eu,ap", "would lose their majority");
     let plan = r#"targets = { rto_ms = 10000, rpo_ms = 0 }
         guards = { lag_ms = 5000 }
         steps = [{ do = "switchover", to_region = "us" }, { do = "stay", seconds = 1 }, { do = "home" }]"#;
@@ -147,7 +147,7 @@ async fn faults_are_rehearsed_and_the_primary_comes_home_after_a_red_guard_a_dea
     let after = |step: usize| &report["steps"][step]["primary_after"];
     assert_ne!(after(0), after(1), "{report:#}");
     assert_eq!(rig.redundant().await, home);
-    assert!(rig.log(home).contains("a drill cuts the agent off"));
+    assert!(rig.log(home).contains("a drill has disconnected the agent"));
     let hash = report["audit"]["hash"].as_str().unwrap();
     until("the audit record", async || {
         String::from_utf8_lossy(&rig.cluster.verb(&["audit", "list", "-o", "json"]).stdout)
@@ -169,7 +169,7 @@ async fn faults_are_rehearsed_and_the_primary_comes_home_after_a_red_guard_a_dea
         .unwrap();
     let report = job.exits(1).await;
     assert!(
-        report["reason"].as_str().unwrap().contains("probe_gap_ms is red")
+        report["reason"].as_str().unwrap().contains("probe_gap_ms is exceeded")
             && report["measured"]["lost_rows"].as_u64() > Some(0),
         "{report:#}"
     );
@@ -180,7 +180,7 @@ async fn faults_are_rehearsed_and_the_primary_comes_home_after_a_red_guard_a_dea
     drop(job);
     rig.cluster.kill(rig.cluster.leader().await).await;
     settled(&rig, home, true).await;
-    says(&rig, "drill list", "its probe has fallen silent");
+    says(&rig, "drill list", "(probe) has stopped reporting");
     says(&rig, "recovery report orders", "drill");
     load.all_kept(&rig).await;
 }
@@ -198,15 +198,17 @@ async fn a_freeze_asks_instead_and_no_drill_starts_beside_it_or_an_incident() {
     says(&rig, "status", "tag shop");
     says(&rig, "switchover orders --reason no", "add --override");
     says(&rig, "failover orders --yes --reason no", "add --override");
-    says(&rig, "evacuate --zone a --reason no", "(sale) holds");
+    says(&rig, "evacuate --zone a --reason no", "(sale) is in effect");
     says(&rig, &kill, "overriding freeze");
-    Job::start(&rig, AWAY).fails("not-started", "(sale) holds").await;
+    Job::start(&rig, AWAY).fails("not-started", "(sale) is in force").await;
     assert!(metrics(&rig).contains("regent_window_open_count{kind=\"freeze\"} 1"));
 
     rig.kill_host(old);
     let asked = question(&rig).await;
-    says(&rig, "approvals show orders", "nothing is fenced yet");
-    Job::start(&rig, AWAY).fails("not-started", &format!("operation {} is open", asked.id)).await;
+    says(&rig, "approvals show orders", "has not started to fence");
+    Job::start(&rig, AWAY)
+        .fails("not-started", &format!("operation {} is in progress", asked.id))
+        .await;
     assert!(
         String::from_utf8_lossy(&rig.cluster.verb(&["audit", "list"]).stdout)
             .contains("would have failed over")
@@ -214,14 +216,14 @@ async fn a_freeze_asks_instead_and_no_drill_starts_beside_it_or_an_incident() {
     says(&rig, &format!("approve orders {} --reason needed", asked.id), "is granted");
     load.progress(100).await;
     verb(&rig, &format!("freeze remove {freeze} --reason over"));
-    Job::start(&rig, AWAY).fails("not-started", "does not report").await;
+    Job::start(&rig, AWAY).fails("not-started", "is not reporting").await;
 
     rig.heal().await;
     verb(&rig, "maintenance add --service orders --until +1h --reason back");
     says(
         &rig,
         &format!("switchover orders --to {} --at +1s --reason back", rig.name(old)),
-        "takes it back",
+        "to cancel this",
     );
     settled(&rig, old, true).await;
     let outages =

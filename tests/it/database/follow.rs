@@ -170,7 +170,7 @@ async fn a_service_follows_a_switchover_of_its_source_and_takes_over_beside_a_de
         .await;
     let status = said(&rig, &["status", "orders"]).1;
     assert!(
-        status.contains("follows an outside primary") && status.contains("streaming"),
+        status.contains("replicates from an external primary") && status.contains("streaming"),
         "{status}"
     );
 
@@ -202,10 +202,10 @@ async fn a_service_follows_a_switchover_of_its_source_and_takes_over_beside_a_de
 
     let asked = rig.cluster.json(&[&TAKEOVER[..], &["--prepare"]].concat());
     let (is_shown, request) = said(&rig, &["approvals", "show", "orders"]);
-    assert!(is_shown && request.contains("may promote a copy"), "{request}");
+    assert!(is_shown && request.contains("may promote a standby"), "{request}");
     vote(&rig, "approve", asked["approval"].as_u64().unwrap());
     let (is_done, why) = said(&rig, &TAKEOVER);
-    assert!(!is_done && why.contains("takes writes: stop"), "{why}");
+    assert!(!is_done && why.contains("still accepts writes: stop"), "{why}");
     load.progress(100).await;
     source.ctl(1, &["stop"]);
     let stopped = Instant::now();
@@ -278,7 +278,7 @@ async fn a_copy_spares_its_source_outlasts_its_losses_and_shows_the_loss_after_a
         ),
         "3"
     );
-    until("the warning", async || tells(&rig, "the passwords of legacy")).await;
+    until("the warning", async || tells(&rig, "uses the md5 method: legacy")).await;
 
     // The streams end, the manager drops the slots, and the WAL goes.
     names("ANY 1 (*)");
@@ -291,7 +291,7 @@ async fn a_copy_spares_its_source_outlasts_its_losses_and_shows_the_loss_after_a
     source.sql(0, "ALTER SYSTEM RESET wal_keep_size");
     names("");
     source.reaches(0, &rig, &[0, 1, 2]).await;
-    assert!(rig.log(0).contains("a clone is needed"));
+    assert!(rig.log(0).contains("must be cloned again"));
 
     // A failover there loses a commit that the copies have. The promotion comes last: they follow it at once.
     source.ctl(1, &["stop"]);

@@ -85,7 +85,10 @@ async fn a_dry_run_changes_nothing_and_the_exit_code_of_wait_says_whether_the_go
     rig.kill_host(last);
     let (code, said) = run("failover", last, "--reason test --yes --wait");
     assert_eq!((code, &said["reached"]), (Some(1), &false.into()), "{said}");
-    assert!(said["record"]["missed"].as_str().unwrap().contains("was asked for"), "{said}");
+    assert!(
+        said["record"]["missed"].as_str().unwrap().contains("instead of the requested"),
+        "{said}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

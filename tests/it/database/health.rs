@@ -103,8 +103,8 @@ async fn a_switchover_waits_neither_for_a_hanging_archiver_nor_for_a_frozen_rece
     receiver.wait().unwrap();
     assert_eq!(rig.redundant().await, new);
     let log = rig.log(old);
-    assert!(log.contains("a receiver of WAL holds up the stop"), "{log}");
-    assert!(log.contains("archive_command holds up the stop"), "{log}");
+    assert!(log.contains("a WAL receiver is delaying the shutdown"), "{log}");
+    assert!(log.contains("archive_command is delaying the shutdown"), "{log}");
     let gap = load.all_kept(&rig).await.longest_gap(asked, Instant::now()).length();
     assert!(gap < Duration::from_secs(5), "{gap:?}");
 }
@@ -128,7 +128,7 @@ async fn a_standby_that_could_not_follow_is_named_before_the_failover_and_is_no_
         says(&format!("If {} dies now, {} takes over", rig.name(primary), rig.name(fit))).await;
         let played =
             rig.cluster.json(&["simulate", SERVICE, "--host-down", rig.name(primary).as_str()]);
-        assert!(played.to_string().contains("cannot log in to its peers"), "{played}");
+        assert!(played.to_string().contains("cannot log in to the other instances"), "{played}");
         std::fs::write(&passfile, &passwords).unwrap();
         says("takes over and loses nothing. Checked").await;
     }
@@ -139,7 +139,7 @@ async fn a_standby_that_could_not_follow_is_named_before_the_failover_and_is_no_
         access = ["host all @admins all reject", "host all all all md5"]"#;
     super::upkeep::well(&super::upkeep::apply(&rig, rules, &[]).await);
     std::fs::remove_file(list(unfit)).unwrap();
-    says("admins, which an access rule names").await;
+    says("an access rule refers to the map admins").await;
     says(&format!("If {} dies now, {} takes over", rig.name(primary), rig.name(fit))).await;
 }
 
@@ -161,7 +161,7 @@ async fn a_host_that_shuts_down_hands_its_role_over_and_leaves_no_process() {
     let new = load.resumed(asked, Some(old)).await.host;
     assert_eq!(rig.heal().await, new);
     let operation = format!("{:?}", rig.finished().await);
-    assert!(operation.contains("shuts down"), "{operation}");
+    assert!(operation.contains("is shutting down"), "{operation}");
 
     shut_down(&rig, old).await;
     load.progress(100).await;
@@ -180,14 +180,14 @@ async fn only_a_superuser_is_admitted_to_a_closed_primary_and_only_until_it_open
         (out.status.success(), String::from_utf8([out.stdout, out.stderr].concat()).unwrap())
     };
     let (is_admitted, said) = admit("postgres");
-    assert!(!is_admitted && said.contains("this primary is open"), "{said}");
+    assert!(!is_admitted && said.contains("this primary already accepts clients"), "{said}");
 
     // Without a standby, the first commit of a primary that starts again never returns.
     verb(&rig, "pause", &[]);
     (1..3).for_each(|more| rig.kill_host((primary + more) % 3));
     rig.kill_postmaster(primary).await;
     until("a refusal of the application's role", async || {
-        admit(&rig.access.user).1.contains("is no superuser")
+        admit(&rig.access.user).1.contains("is not a superuser")
     })
     .await;
     let (is_admitted, said) = admit("postgres");

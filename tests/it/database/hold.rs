@@ -43,7 +43,7 @@ async fn a_short_cut_refuses_no_write(rig: &mut Rig) {
     assert_eq!(rig.heal().await, old);
     assert_eq!(rig.finished().await.phase, "given-up");
     let late = rig.cluster.verb(&["approve", SERVICE, &id, "--reason", "late", "--unproven-fence"]);
-    assert!(String::from_utf8_lossy(&late.stderr).contains("is not asked any more"), "{late:?}");
+    assert!(String::from_utf8_lossy(&late.stderr).contains("is no longer open"), "{late:?}");
     let (ledger, verdict) = side.end(rig).await;
     assert!(verdict.lost.is_empty() && ledger.errors().is_empty(), "{:?}", ledger.errors());
 }

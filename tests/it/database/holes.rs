@@ -125,7 +125,7 @@ async fn a_commit_that_was_cancelled_or_never_returned_is_kept_once_it_was_seen_
     rig.kill_postmaster(old).await;
     assert!(patient.ended.await.unwrap().0.is_err(), "nobody was told anything");
     until("it to run again", async || starts(&rig) > before && !rig.postgres(old).is_empty()).await;
-    assert!(rig.log(old).contains("PostgreSQL did not shut down in order"));
+    assert!(rig.log(old).contains("PostgreSQL did not shut down cleanly"));
     // The rows are in its WAL, and a client that got in would see them. So the instance lets no
     // client in while no standby has these rows.
     let closed = Instant::now() + Duration::from_secs(2);

@@ -37,11 +37,11 @@ async fn comes_back_with_all_rows(mut rig: Rig, change: impl Fn(&Rig, usize)) {
     .await;
 
     let begun = said(&rig, &["failover", SERVICE, "--reason", "the disks are whole", "--yes"]);
-    assert!(begun.contains("has begun"), "{begun}");
+    assert!(begun.contains("has started"), "{begun}");
     until("a request", async || !rig.questions().await.is_empty()).await;
     let id = rig.questions().await[0].approval.as_ref().unwrap().id.to_string();
     let screen = said(&rig, &["approvals", "show", SERVICE]);
-    for words in ["end the quarantine", "old image", "no bound is known", "--unproven-fence"] {
+    for words in ["end the quarantine", "old disk image", "no bound is known", "--unproven-fence"] {
         assert!(screen.contains(words), "{words:?} is missing in\n{screen}");
     }
     assert!(load.writer.ledger().first_ack(fault).is_none());

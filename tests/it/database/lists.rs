@@ -117,7 +117,7 @@ async fn a_primary_that_is_cut_off_from_its_cluster_alone_gives_way_to_its_succe
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert_ne!(psql(&rig, &order, "read-write", address), Ok(rig.instances()[old].host.clone()));
-    assert!(rig.log(old).contains("so that clients go on to the next host"), "{}", rig.log(old));
+    assert!(rig.log(old).contains("so that clients try the next host"), "{}", rig.log(old));
     rig.heal().await;
     rig.redundant().await;
 }

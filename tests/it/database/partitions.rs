@@ -28,18 +28,21 @@ async fn psql_runs_the_script_of_a_check_and_the_tables_are_ready_then() {
     run("psql", &[&dsn, "-X", "-c", schema], 0, "CREATE TABLE");
 
     check(&[], 1, "by hand: add one");
-    assert!(check(&["--sql"], 1, "there is no script").is_empty());
+    assert!(check(&["--sql"], 1, "cannot generate a script").is_empty());
     check(&["--local", "cash"], 2, "has no table cash");
     let file = rig.dir().join("two-sites.sql");
-    std::fs::write(&file, check(&["--local", "cache", "--sql"], 0, "ON CONFLICT must name part"))
-        .unwrap();
+    std::fs::write(
+        &file,
+        check(&["--local", "cache", "--sql"], 0, "ON CONFLICT must include part"),
+    )
+    .unwrap();
     run(
         "psql",
         &[&dsn, "-X", "-v", "ON_ERROR_STOP=1", "-f", file.to_str().unwrap()],
         0,
         "CREATE INDEX",
     );
-    check(&["--local", "cache"], 1, "all tables are ready, and the server is not");
-    run(REGENT, &["partitions", "check", "dbname=shop"], 2, "names no host");
+    check(&["--local", "cache"], 1, "all tables are ready, but the server's configuration is not");
+    run(REGENT, &["partitions", "check", "dbname=shop"], 2, "does not specify a host");
     run(REGENT, &["partitions", "check", &format!("{dsn}x")], 3, "cannot read the schema");
 }

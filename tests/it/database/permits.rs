@@ -52,7 +52,7 @@ async fn the_last_standby_restarts_only_when_the_dead_one_is_back_or_by_an_overr
     assert!(!misspelt.status.success() && said(&misspelt).contains("locality.host"));
 
     rig.kill_host(dead);
-    let needs = format!("needs {}", rig.name(dead));
+    let needs = format!("{} must be streaming", rig.name(dead));
     until(&needs, async || said(&can_stop(&rig, last, &["--allow", "pause"])).contains(&needs))
         .await;
     assert_eq!(can_stop(&rig, last, &["--allow", "pause"]).status.code(), Some(1));
@@ -60,7 +60,7 @@ async fn the_last_standby_restarts_only_when_the_dead_one_is_back_or_by_an_overr
     let postmaster = rig.postmaster(last).await;
     assert!(restart(&rig, &[&name, "--no-wait"]).contains("must wait"));
     assert!(obstacle(&rig).await.contains(&needs));
-    assert!(said(&rig.cluster.verb(&["status", SERVICE])).contains("waits: without"));
+    assert!(said(&rig.cluster.verb(&["status", SERVICE])).contains("is waiting: before"));
     load.progress(100).await;
     assert_eq!(rig.postmaster(last).await, postmaster);
 
@@ -133,7 +133,7 @@ async fn one_standby_restarts_while_no_agent_can_log_in_and_the_others_keep_thei
         assert_eq!(rig.postmaster(at).await != *before, has_tried, "{why}");
         assert!(!has_tried || at != primary, "{why}");
     }
-    assert!(why.contains("does not come back"), "{why}");
+    assert!(why.contains("has failed to come back up"), "{why}");
     let gap = load.writer.ledger().longest_gap(begun, Instant::now()).length();
     assert!(gap < Duration::from_secs(2), "{gap:?}");
 

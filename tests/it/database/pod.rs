@@ -45,12 +45,12 @@ async fn a_service_gets_one_database_and_a_copy_of_a_volume_never_serves_it() {
         });
     }
     for at in [1, 2] {
-        says(&init(&rig, at, &user).await, true, "another instance is declared first");
+        says(&init(&rig, at, &user).await, true, "another instance is listed first");
         start_agent(&mut rig.cluster.lab, at).unwrap();
     }
     // This user exists, so the init stops half-way.
     says(&init(&rig, 0, "postgres").await, false, "already exists");
-    says(&init(&rig, 0, &user).await, true, "an init was interrupted");
+    says(&init(&rig, 0, &user).await, true, "an earlier initialization was interrupted");
     says(&init(&rig, 0, &user).await, true, "the data directory is not empty");
     fs::set_permissions(all[0].data_dir(), fs::Permissions::from_mode(0o2770)).unwrap();
     start_agent(&mut rig.cluster.lab, 0).unwrap();
@@ -76,6 +76,6 @@ async fn a_service_gets_one_database_and_a_copy_of_a_volume_never_serves_it() {
     for lost in [all[0].data_dir(), all[0].state_dir()] {
         fs::remove_dir_all(lost).unwrap();
     }
-    says(&init(&rig, 0, &user).await, true, "the service has had a primary");
+    says(&init(&rig, 0, &user).await, true, "the service has already had a primary");
     assert!(!all[0].data_dir().exists());
 }

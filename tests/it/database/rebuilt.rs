@@ -70,7 +70,9 @@ async fn a_standby_whose_wal_is_gone_from_the_primary_is_copied_anew(rig: &mut R
 
     assert_eq!(rig.heal().await, primary);
     let log = rig.log(standby);
-    assert!(log.contains("has no WAL from") && log.matches(COPIED).count() > copies);
+    assert!(
+        log.contains("no longer has the WAL starting at") && log.matches(COPIED).count() > copies
+    );
     load.progress(100).await;
     load.all_kept(rig).await;
 }
@@ -107,7 +109,7 @@ async fn a_standby_with_a_wrong_mode_says_so_and_goes_on_without_a_clone_once_it
     regent_lab::databases::start_agent(&mut rig.cluster.lab, standby).unwrap();
     until("the reason", async || {
         let told = rig.cluster.json(&["explain", SERVICE])["instances"].to_string();
-        told.contains("nothing is replaced") && told.contains("has mode 755")
+        told.contains("refusing to replace the data directory") && told.contains("has mode 755")
     })
     .await;
     set_mode(0o700);

@@ -70,7 +70,7 @@ async fn a_removed_primary_that_holds_is_replaced_only_after_it_has_stopped_and_
     assert!(removed.contains("is removed"), "{removed}");
 
     // Release 0.3.0 promoted a standby at the end of this wait.
-    let is_over = async || !said(&rig, &["status"]).contains("no lease is granted");
+    let is_over = async || !said(&rig, &["status"]).contains("grant no lease");
     within(2 * PATIENCE, "the end of the wait after the recovery", is_over).await;
     let waited = Instant::now();
     until("more rows", async || last_ack(&load.writer.ledger()) > waited).await;

@@ -45,7 +45,7 @@ async fn a_released_service_goes_on_as_ordinary_servers_with_one_primary_and_eve
         let (said, done) = release(&rig, at, words);
         assert!(!done && said["obstacles"].to_string().contains(what), "{what}: {said}");
     };
-    says(primary, &["--yes"], "its agent runs");
+    says(primary, &["--yes"], "the agent is still running");
     says(primary, &["--yes"], "is not paused");
     load.progress(100).await;
 
@@ -95,7 +95,7 @@ async fn a_released_service_goes_on_as_ordinary_servers_with_one_primary_and_eve
         .output()
         .unwrap();
     let said = String::from_utf8_lossy(&agent.stderr);
-    assert!(!agent.status.success() && said.contains("did not start runs here"), "{said}");
+    assert!(!agent.status.success() && said.contains("Regent did not start it"), "{said}");
     load.progress(100).await;
     load.all_kept(&rig).await;
     plain.clear();

@@ -46,7 +46,7 @@ async fn the_reported_time_without_writes_is_the_gap_that_a_client_saw() {
     let page = cluster.verb_as("operator", &["report", &id, "--format", "html"]);
     let page = String::from_utf8(page.stdout).unwrap();
     let origin = format!("Cluster {} ", report["cluster"].as_str().unwrap());
-    for words in [&origin, "its fencer kills the server", "lacks that right"] {
+    for words in [&origin, "its fencer kills the server", "does not have that permission"] {
         assert!(page.contains(words), "{words:?} is not in\n{page}");
     }
     assert!(!page.contains("role.granted"));

@@ -32,7 +32,10 @@ async fn is_promised(rig: &Rig, is_wanted: bool) {
 async fn commits_wait(rig: &Rig) {
     let shows_it = async || {
         let screen = rig.cluster.verb(&["status"]).stdout;
-        crate::cluster::has_words(&String::from_utf8_lossy(&screen), "stays within rpo_ms = 8000")
+        crate::cluster::has_words(
+            &String::from_utf8_lossy(&screen),
+            "could otherwise exceed rpo_ms = 8000",
+        )
     };
     until("the block on the screen", shows_it).await;
 }
@@ -73,7 +76,7 @@ async fn commits_wait_for_the_other_region_until_it_is_back_or_an_operator_lifts
     is_promised(&rig, true).await;
     rig.cluster.json(&["pause", SERVICE, "--reason", "repair"]);
     is_promised(&rig, false).await;
-    says(&rig, "status", "no proof that the loss is within 8000 ms");
+    says(&rig, "status", "cannot guarantee that a failover would lose at most 8000 ms");
     rig.cluster.json(&["resume", SERVICE, "--reason", "repaired"]);
     is_promised(&rig, true).await;
 
@@ -139,7 +142,7 @@ async fn a_lost_home_region_takes_at_most_the_rpo_with_it() {
             asked.loss.unwrap().ms.is_some_and(|ms| u128::from(ms) <= RPO.as_millis()),
             "{asked:?}"
         );
-        says(&rig, "approvals show orders", "as a witness of its hard RPO");
+        says(&rig, "approvals show orders", "was enforcing its hard RPO against");
         let id = asked.id.to_string();
         rig.cluster.json(&["approve", SERVICE, &id, "--reason", "burnt", "--unproven-fence"]);
         // The approval lifts the block: no other region is left.

@@ -28,7 +28,7 @@ async fn agents_without_a_file_replace_no_primary_that_serves() {
     let load = Load::start(&rig).await;
     allow(&rig, "10");
     until("the agents to notice", async || {
-        (0..3).all(|at| rig.log(at).contains("this host lacks files or memory"))
+        (0..3).all(|at| rig.log(at).contains("this host is out of file descriptors or memory"))
     })
     .await;
     // Long enough: a primary that does not answer is replaced within a second.

@@ -25,7 +25,7 @@ async fn a_selftest_refuses_a_service_without_its_tag_and_leaves_nothing_in_a_sc
     let first = rig.redundant().await;
     let refused = selftest(&rig, "refused");
     let said = [refused.stdout, refused.stderr].concat();
-    assert!(String::from_utf8_lossy(&said).contains("no scratch service"));
+    assert!(String::from_utf8_lossy(&said).contains("not tagged as a test service"));
     assert_eq!((refused.status.code(), rig.operations().await.len()), (Some(1), 0));
 
     rig.declare(|policy| policy.tags = vec!["selftest".to_owned()]).await;

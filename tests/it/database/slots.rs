@@ -55,9 +55,12 @@ async fn the_slot_of_an_absent_standby_goes_before_the_disk_is_full_and_the_stan
         site.sql(primary, if round % 10 == 9 { "CHECKPOINT" } else { WAL }).await;
     }
     let status = |site: &Site| said(&site.rig.cluster.verb(&["status", SERVICE]));
-    let given_up = format!("has given up the slot regent_{}", site.rig.name(absent));
+    let given_up = format!("dropped replication slot regent_{}", site.rig.name(absent));
     until("the condition", async || status(&site).contains(&given_up)).await;
-    assert!(site.rig.log(primary).contains("or the agent gives it up"), "a warning came first");
+    assert!(
+        site.rig.log(primary).contains("or the agent will drop the slot"),
+        "a warning came first"
+    );
     assert_eq!(site.sql(primary, &streams).await, sender, "the other standby has streamed on");
     assert_eq!(site.rig.operations().await.len(), operations.len());
 
@@ -95,7 +98,7 @@ async fn an_agent_that_starts_without_nodes_keeps_the_slot_of_an_absent_standby(
     assert_eq!(kept_from().await, before, "before a node has named the instances");
 
     (1..=3).for_each(|id| rig.cluster.signal(id, Fault::Thaw));
-    until("a node's answer", async || has_said("attached to a coordinator")).await;
+    until("a node's answer", async || has_said("connected to a coordinator")).await;
     load.progress(100).await;
     assert_eq!(kept_from().await, before, "after a node has answered");
     rig.heal().await;

@@ -171,7 +171,7 @@ async fn data_of_another_cluster_neither_leads_nor_is_followed() {
 
     regent_lab::databases::start_agent(&mut rig.cluster.lab, standby).unwrap();
     let number = |text: &str| text.rsplit(' ').next().unwrap().to_owned();
-    let told = format!("is of database system {}", number(&foreign));
+    let told = format!("has the system identifier {}", number(&foreign));
     until("the agent to be told", async || rig.log(standby).contains(&told)).await;
     let ours = number(&system(&rig, &kept));
     assert!(rig.log(standby).contains(&format!("the service's is {ours}")));
@@ -206,9 +206,9 @@ async fn a_second_agent_that_claims_the_primary_is_told_so_and_the_first_one_goe
             .replace(&format!("{:?}", instance.http), "\"127.0.0.1:0\"")
     });
     let stranger = Stranger::start(&twin);
-    stranger.says("another agent speaks for it").await;
+    stranger.says("another agent is connected as this instance").await;
     load.progress(400).await;
-    assert_eq!(stranger.said().matches("another agent speaks for it").count(), 1);
+    assert_eq!(stranger.said().matches("another agent is connected as this instance").count(), 1);
     drop(stranger);
     assert_eq!(rig.role().await.epoch, epoch, "somebody was promoted");
     untouched(rig, load, primary).await;
@@ -225,7 +225,7 @@ async fn a_directive_below_the_highest_seen_is_refused_and_a_higher_one_obeyed()
     notes.change(told).unwrap();
 
     regent_lab::databases::start_agent(&mut rig.cluster.lab, standby).unwrap();
-    let said = "refused a directive below the highest seen";
+    let said = "refused an outdated order, because";
     until("the agent to refuse it", async || rig.log(standby).contains(said)).await;
     // PostgreSQL does not start for the old directive. The entries that are written meanwhile have
     // higher revisions than the highest seen.

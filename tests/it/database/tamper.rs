@@ -75,8 +75,7 @@ async fn what_a_session_lowers_is_told_and_under_a_strict_policy_it_is_shut_out(
     let session = lowered().await;
     until("the word of it", async || {
         let told = explained(&rig);
-        told.contains("SyncSetTampered")
-            && told.contains("synchronous_commit is off in the session")
+        told.contains("SyncSetTampered") && told.contains("synchronous_commit is off in session")
     })
     .await;
     session.batch("RESET synchronous_commit", PATIENCE).await.unwrap();
@@ -140,7 +139,7 @@ async fn change_names_until_noticed(rig: &Rig, at: usize) {
     until("the agent to notice the names", async || {
         // The agent logs the change before it removes the line, so the file is read first.
         let text = std::fs::read_to_string(&auto).unwrap_or_default();
-        let is_noticed = rig.log(at).contains("put back");
+        let is_noticed = rig.log(at).contains("restoring Regent's value");
         if !is_noticed && !text.contains("synchronous_standby_names") {
             std::fs::write(&auto, format!("{text}synchronous_standby_names = ''\n")).unwrap();
             assert!(Command::new("kill").args(["-HUP", &postmaster]).status().unwrap().success());

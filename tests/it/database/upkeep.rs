@@ -82,7 +82,7 @@ async fn shown(rig: &Rig, setting: &str) -> Vec<String> {
 
 /// Waits until each instance reports `value` as pending. The leader orders a restart by these reports.
 pub async fn until_all_await_restart(rig: &Rig, value: u32) {
-    let words = format!("and {value} after a restart");
+    let words = format!("and will be {value} after a restart");
     let is_pending =
         |it: &Value| it["kind"] == "restart_pending" && it["detail"].to_string().contains(&words);
     let awaits = |it: &Value| {
@@ -238,11 +238,11 @@ async fn a_standby_is_copied_anew_removed_and_added_by_verbs() {
     let restart = ["restart", SERVICE, "--reason", "patch", "--no-wait"];
     let words = ["instances", "add", SERVICE, name.as_str(), "--address", address.as_str()];
     let refused = rig.cluster.verb(&words);
-    assert!(!refused.status.success() && said(&refused).contains("name the zone"));
+    assert!(!refused.status.success() && said(&refused).contains("specify the zone"));
     let place = ["--region", place("region"), "--zone", place("zone")];
     well(&rig.cluster.verb(&[&words[..], &place].concat()));
     well(&rig.cluster.verb(&restart));
-    assert_eq!(super::permits::obstacle(&rig).await, format!("{name} does not report"));
+    assert_eq!(super::permits::obstacle(&rig).await, format!("{name} is not reporting"));
     let abort = ["operations", "abort", SERVICE, "--reason", "later"];
     assert!(well(&rig.cluster.verb(&abort)).contains("is aborted"));
     start_agent(&mut rig.cluster.lab, standby).unwrap();
@@ -346,7 +346,10 @@ async fn a_secret_comes_from_each_hosts_file_and_a_host_refuses_the_settings_tha
     fs::write(&config, text.replace("[postgres]\n", misspelt)).unwrap();
     let check =
         said(&rig.cluster.verb(&["agent", "--check", "--config", config.to_str().unwrap()]));
-    assert!(check.contains("\"priviledged\" is neither") && !check.contains("work_mem"), "{check}");
+    assert!(
+        check.contains("\"priviledged\" is not access") && !check.contains("work_mem"),
+        "{check}"
+    );
     fs::write(
         &config,
         text.replace("[postgres]\n", "[postgres]\nforbid_declared = ['privileged']\n"),
@@ -356,7 +359,8 @@ async fn a_secret_comes_from_each_hosts_file_and_a_host_refuses_the_settings_tha
     rig.host_gone(standby).await;
     rig.heal().await;
     until("the condition", async || {
-        said(&rig.cluster.verb(&["explain", SERVICE])).contains("forbids it")
+        said(&rig.cluster.verb(&["explain", SERVICE]))
+            .contains("forbidden by postgres.forbid_declared")
     })
     .await;
     until("the removal", async || shown(&rig, "app.token").await[standby].is_empty()).await;

@@ -89,7 +89,7 @@ async fn the_request_of_a_restore_is_listed_pages_expires_and_is_answered_like_a
         cluster,
         BOB,
         &format!("approve orders {first} --reason read"),
-        "yes so far: approver/bob",
+        "approved so far: approver/bob",
     );
     until("the second request", async || site.request()["replaces"]["id"] == first).await;
     let second = site.request();
@@ -100,7 +100,7 @@ async fn the_request_of_a_restore_is_listed_pages_expires_and_is_answered_like_a
         cluster,
         (Role::Operator, "ann"),
         &format!("operations abort {aborted} --reason again"),
-        "has ended already",
+        "has already ended",
     );
     assert_eq!(site.sql(site.rig.redundant().await, COUNT).await, "0");
 

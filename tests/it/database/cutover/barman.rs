@@ -114,7 +114,10 @@ async fn the_hook_conforms_continues_an_archive_of_barman_and_outlasts_an_upgrad
     let at = site.rig.redundant().await;
     well(&site.backup(at, &[]));
     let listed = well(&site.backup(at, &["--list"]));
-    assert!(listed.contains("PostgreSQL 18") && listed.contains("does not lead to"), "{listed}");
+    assert!(
+        listed.contains("PostgreSQL 18") && listed.contains("not in the history of"),
+        "{listed}"
+    );
     well(&site.database("back", "--yes --reason slower"));
     let at = site.rig.redundant().await;
     well(&site.backup(at, &[]));

@@ -26,14 +26,14 @@ async fn the_test_of_a_backup_program_names_the_broken_rule() {
     let path = site.store().join("pgbackrest");
     let hook = fs::read_to_string(&path).unwrap();
     for (right, wrong, rule) in [
-        ("(.timestamp.stop + 1)", "(.timestamp.stop)000", "the time is"),
+        ("(.timestamp.stop + 1)", "(.timestamp.stop)000", "the listed time is"),
         (
             "push-queue-max archive-push \"$2\"",
             "push-queue-max archive-push \"$2\" || :",
-            "a changed copy",
+            "a modified copy",
         ),
-        ("archive-get \"$2\" \"$3\"", "archive-get \"$2\" \"$3\" || :", "only a .partial file"),
-        ("--type=none", "--type=standby", "settings for recovery"),
+        ("archive-get \"$2\" \"$3\"", "archive-get \"$2\" \"$3\" || :", "only its .partial file"),
+        ("--type=none", "--type=standby", "recovery settings"),
     ] {
         assert!(hook.contains(right), "{right}");
         fs::write(&path, hook.replace(right, wrong)).unwrap();

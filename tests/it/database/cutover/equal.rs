@@ -190,7 +190,7 @@ async fn a_plan_refuses_what_would_fail_late_and_odd_keys_pass() {
     in_database(&site, primary, "win1252", &of_column(r"DROP a\201")).await;
 
     site.sql(primary, "ALTER SYSTEM SET vacuum_defer_cleanup_age = 0").await;
-    refused(&upgrade(""), "refuses this host's settings");
+    refused(&upgrade(""), "rejects this host's settings");
     site.sql(primary, "ALTER SYSTEM RESET vacuum_defer_cleanup_age").await;
 
     // The superuser's timeout must cancel no statement of `pg_upgrade` or of the subscription.
@@ -199,7 +199,7 @@ async fn a_plan_refuses_what_would_fail_late_and_odd_keys_pass() {
     site.sql(primary, "CREATE VIEW flushes AS SELECT buffers_backend FROM pg_stat_bgwriter").await;
     refused(
         &upgrade("--rehearse"),
-        "in database \"app\", the new version refuses VIEW \"public.flushes\"",
+        "in database \"app\", the new PostgreSQL version rejects VIEW \"public.flushes\"",
     );
     is_tidy(&site).await;
     site.sql(primary, &format!("DROP VIEW flushes; {ODD_KEYS}; {ODD_ROWS}")).await;

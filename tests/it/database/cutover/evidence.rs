@@ -78,7 +78,7 @@ async fn a_backup_without_later_wal_is_restored_to_its_own_end() {
     fs::remove_file(in_archive(&site, &next).unwrap()).unwrap();
 
     let done = well(&site.database("restore", &format!("--to {ended} --yes --reason old-rows")));
-    assert!(done.contains("the WAL ends with backup") && !done.contains("is of ,"), "{done}");
+    assert!(done.contains("the WAL ends with backup") && !done.contains("is from ,"), "{done}");
     site.rig.redundant().await;
     for at in 0..3 {
         assert_eq!(site.sql(at, COUNT).await, "500");
@@ -103,7 +103,7 @@ async fn a_clone_uses_no_backup_from_before_the_repair_of_a_difference() {
     assert_eq!(site.sql(first, COUNT).await, "501", "{log}");
     assert!(report.contains("take a new backup"), "{report}");
     let plan = well(&site.database("restore", &format!("--to {ended}")));
-    assert!(plan.contains("may contain a difference"), "{plan}");
+    assert!(plan.contains("may contain a data difference"), "{plan}");
 
     back_up(&site, third);
     assert!(!well(&verify(&site)).contains("take a new backup"));

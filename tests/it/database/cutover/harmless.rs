@@ -103,7 +103,7 @@ async fn an_upgrade_aborts_before_its_copy_fills_the_disk() {
     let room = rustix::fs::statvfs(dir).unwrap();
     let bytes = (room.f_bavail * room.f_frsize - (90 << 20)).to_string();
     well(&Command::new("fallocate").args(["-l", &bytes]).arg(dir.join("filler")).output().unwrap());
-    refused(&site.database("show", "--wait"), "are left on the disk of the data");
+    refused(&site.database("show", "--wait"), "are free on the data disk");
     is_tidy(&site).await;
     site.sql(at, "CREATE TABLE goes_on (n int)").await;
 }
@@ -183,5 +183,5 @@ async fn a_subscriber_has_each_published_row_once_after_a_rehearsal_and_an_upgra
     }
     let rows = "SELECT (count(*), sum(n))::text FROM t";
     until("each row once", async || site.sql(at, rows).await == publish(rows).await).await;
-    assert!(well(&site.database("back", "")).contains("subscription s will lack"));
+    assert!(well(&site.database("back", "")).contains("subscription s will be missing"));
 }

@@ -65,7 +65,10 @@ async fn each_moment_has_its_own_rows_after_a_restore_and_the_way_back() {
     assert!(lost(&three).contains("app.public.t: 4 inserted"), "all rows of the present history");
 
     assert_eq!(cut_over("restore", &format!("--to {three}")).await, "13");
-    refused(&site.database("restore", "--to end --timeline 99"), "does not name one of these");
+    refused(
+        &site.database("restore", "--to end --timeline 99"),
+        "does not identify exactly one of these",
+    );
     assert_eq!(cut_over("restore", &format!("--to end --timeline {restored}")).await, "134");
     well(&site.database("discard", "--yes --reason room"));
     assert_eq!((site.dirs("before"), copy.join("base").is_dir()), (1, true));
@@ -97,11 +100,11 @@ async fn the_wal_that_a_slow_archive_missed_at_the_stop_of_a_restore_is_archived
     let last = site.sql(at, "SELECT pg_walfile_name(pg_current_wal_lsn())").await;
 
     well(&site.database("restore", &format!("--to {one} --yes --reason test")));
-    assert!(site.rig.log(at).contains("archive_command holds up the stop"));
+    assert!(site.rig.log(at).contains("archive_command is delaying the shutdown"));
     site.rig.redundant().await;
     let explained = || said(&site.rig.cluster.verb(&["explain", SERVICE]));
     until("the condition", async || explained().contains("archive_fails")).await;
-    assert!(site.rig.log(at).contains("cannot archive the last WAL from before a restore"));
+    assert!(site.rig.log(at).contains("cannot archive the last WAL written before the restore"));
     assert_eq!(in_archive(&site, &last), None);
     fs::remove_file(site.rig.instances()[at].dir.join("slow")).unwrap();
     until("the last segment", async || in_archive(&site, &last).is_some()).await;

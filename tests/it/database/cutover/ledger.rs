@@ -70,7 +70,7 @@ impl Life {
         let words = format!("--to {moment} --yes --reason test");
         let mut out = self.site.database("restore", &words);
         // A server that ran for a segment or two cannot be told from the staged copy of a restore.
-        if said(&out).contains("that moment may lie within an earlier restore") {
+        if said(&out).contains("the target time may fall within an earlier restore") {
             eprintln!("the moment {index} needs --timeline");
             out = self.site.database("restore", &format!("{words} --timeline {timeline}"));
         }

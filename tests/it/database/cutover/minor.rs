@@ -50,7 +50,8 @@ async fn old_servers_load_no_new_library_and_a_rolling_restart_ends_the_upgrade(
     let (rig, load) = (&site.rig, Load::start(&site.rig).await);
     let (home, first) = (rig.instances()[0].dir.with_file_name("programs"), rig.redundant().await);
     unpack(&new, &home);
-    explained(rig, &[&format!("server_version is {OLD}, and {NEW} after a restart")]).await;
+    explained(rig, &[&format!("server_version is {OLD} now, and will be {NEW} after a restart")])
+        .await;
 
     // A role change needs new logins and new streams. It restarts only the old primary.
     verb(rig, "switchover", &[]);

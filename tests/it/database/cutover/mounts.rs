@@ -126,6 +126,6 @@ async fn a_mount_point_is_restored_and_upgraded_and_keeps_its_way_back_through_a
     }
     upgrade(&site, "--to 18 --way physical").await;
     assert_eq!(site.versions().await, ["18"; 3]);
-    assert_eq!(site.cutover()["notes"].to_string().matches("and links").count(), 2);
+    assert_eq!(site.cutover()["notes"].to_string().matches("through hard links").count(), 2);
     assert_eq!((rows(&site).await.as_str(), kept(&site)), ("2", 3));
 }

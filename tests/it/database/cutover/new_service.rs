@@ -92,7 +92,7 @@ impl Site {
         let plan = ["database", "restore", "copy", "--of", SERVICE, "--to", "end"];
         let service = NewService { agent, socket_dir: like.dir.clone(), port };
         until("its agent", async || {
-            !said(&rig.cluster.verb(&plan)).contains("no agent has started")
+            !said(&rig.cluster.verb(&plan)).contains("agents have never started")
         })
         .await;
         service

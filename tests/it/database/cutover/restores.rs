@@ -67,7 +67,9 @@ async fn a_restore_brings_deleted_rows_back_lists_what_it_gives_up_and_can_be_un
     refused(&site.database("restore", "--to end"), "has no backup");
     refused(&site.backup((first + 1) % 3, &[]), "is not the primary");
     assert!(well(&site.backup(first, &[])).contains("taken"));
-    assert!(well(&site.backup(first, &["--if-older-than", "1h"])).contains("new enough"));
+    assert!(
+        well(&site.backup(first, &["--if-older-than", "1h"])).contains("a recent backup exists")
+    );
     let load = Load::start(&site.rig).await;
 
     // The primary dies before it has archived its last segment.
@@ -85,7 +87,7 @@ async fn a_restore_brings_deleted_rows_back_lists_what_it_gives_up_and_can_be_un
     site.sql(primary, "DELETE FROM t").await;
     refused(
         &site.database("restore", &format!("--to {early} --yes --reason x")),
-        "before the first backup",
+        "before the end of the first backup",
     );
     assert!(said(&site.database("restore", "--to 2999-01-01T00:00Z")).contains("in the future"));
     assert!(
@@ -157,7 +159,7 @@ async fn bad_archives_and_small_disks_are_refused_before_anything_stops() {
     let has_network = "CREATE TEMP TABLE n (line text); COPY n FROM '/proc/net/dev'; SELECT count(*) FILTER \
                        (WHERE line ~ ':' AND line !~ '(lo|sit0|tunl0|ip6tnl0):') > 0 FROM n";
     let report = drill(&site, has_network, 60_000);
-    assert!(report["reason"].as_str().unwrap().contains("has answered \"f\""), "{report}");
+    assert!(report["reason"].as_str().unwrap().contains("returned \"f\""), "{report}");
     assert_eq!(drill(&site, "SELECT true", 1)["outcome"], "missed-target");
 
     let file = in_archive(&site, &needed).unwrap();

@@ -71,8 +71,8 @@ async fn a_logical_upgrade_keeps_each_row_and_sequence_and_has_a_way_back() {
     site.sql(primary, bad).await;
     let out = site.database("upgrade", &format!("--to {to} --yes --reason newer"));
     refused(&out, "table public.keyless has no primary key");
-    refused(&out, "lacks the extension gone");
-    refused(&site.database("upgrade", "--to 13"), "name a later version");
+    refused(&out, "the extension gone is not installed");
+    refused(&site.database("upgrade", "--to 13"), "specify a later version");
     site.sql(
         primary,
         "DROP EXTENSION gone; ALTER TABLE keyless REPLICA IDENTITY FULL; CREATE SEQUENCE s",
@@ -144,7 +144,7 @@ async fn a_rehearsal_changes_nothing_and_the_physical_way_carries_all() {
     .await;
     upgrade(&site, &format!("--to {to} --way physical")).await;
     assert_eq!(site.versions().await, [&*to; 3]);
-    assert_eq!(site.cutover()["notes"].to_string().matches("and links").count(), 2);
+    assert_eq!(site.cutover()["notes"].to_string().matches("through hard links").count(), 2);
     well(&site.rig.cluster.verb(&["verify", SERVICE]));
     let primary = site.switch_over(primary).await;
     assert_eq!(site.sql(primary, "SELECT encode(lo_get(n), 'escape') FROM keyless").await, "large");
@@ -167,7 +167,10 @@ async fn a_rehearsal_changes_nothing_and_the_physical_way_carries_all() {
         site.rig.instances()[standby].dir.join(format!("data.staged-{}", site.cutover()["id"]));
     fs::remove_file(staged.join(file)).unwrap();
     let done = well(&site.database("show", "--wait"));
-    assert!(done.contains("was cloned in the pause") && done.contains("and links"), "{done}");
+    assert!(
+        done.contains("had to be cloned in the pause") && done.contains("through hard links"),
+        "{done}"
+    );
     assert_eq!(site.sql(standby, "SELECT count(*) FROM keyless").await, "1");
 }
 
@@ -294,7 +297,7 @@ async fn a_backup_program_without_its_repository_or_the_new_version_fails_the_pl
     well(&site.backup(site.rig.redundant().await, &[]));
     // This program knows each version, and lists an empty archive.
     fs::write(site.store().join("pgbackrest"), "#!/bin/sh\n").unwrap();
-    refused(&site.database("upgrade", "--to 18"), "would lack the last WAL");
+    refused(&site.database("upgrade", "--to 18"), "would permanently miss the last WAL");
     let old = "#!/bin/sh\n[ \"$2\" != check ] || { echo 'unknown version' >&2; exit 1; }\n";
     fs::write(site.store().join("pgbackrest"), old).unwrap();
     refused(&site.database("upgrade", "--to 18"), "unknown version");

@@ -44,7 +44,7 @@ async fn a_damaged_backup_is_a_condition_and_a_restore_takes_or_names_a_clean_on
     let taken = well(&site.backup(at, &[]));
     assert!(taken.contains(&format!("is damaged: invalid page checksums in {file}")), "{taken}");
     let damaged = taken.split("taken: ").nth(1).unwrap().split(' ').next().unwrap();
-    assert!(well(&site.backup(at, &["--if-older-than", "1h"])).contains("new enough"));
+    assert!(well(&site.backup(at, &["--if-older-than", "1h"])).contains("a recent backup exists"));
     assert_eq!(well(&site.backup(at, &["--list"])).matches("DAMAGED").count(), 1);
     site.doctor_says("backup_damaged", true).await;
     archived(&site, at).await;

@@ -101,7 +101,7 @@ async fn a_second_writer_needs_approval_and_its_timeline_is_reported_skipped_and
     archived(&site, at).await;
     copy_writes().await;
     let report = drill(&site, "SELECT true", 600_000);
-    assert!(report["reason"].to_string().contains("two histories"), "{report}");
+    assert!(report["reason"].to_string().contains("two timelines"), "{report}");
 
     drop(copy);
     well(&site.backup(at, &["--claim-archive"]));
@@ -162,7 +162,7 @@ async fn a_segment_with_other_content_ends_the_window_also_after_a_switchover() 
     renew.arg(store.join("repo/archive")).args(["-type", "f", "-exec", "touch", "{}", "+"]);
     well(&renew.output().unwrap());
     let rehearsal = site.database("restore", &format!("--to {lost} --rehearse"));
-    refused(&rehearsal, &format!("in place of the segment {name}"));
+    refused(&rehearsal, &format!("segment {name} in the archive was written by another server"));
 
     // A restore keeps the finding, although its data is older.
     well(&site.database("restore", &format!("--to {clean} --yes --reason test")));

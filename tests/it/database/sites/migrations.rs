@@ -49,7 +49,7 @@ async fn after_each_migration_the_sites_are_equal_or_no_partition_moves() {
     );
     us.batch_execute(widen).await.unwrap();
     has(said(&pair.try_move("emea", US)), "public.prices: a migration has changed it");
-    has(added(&pair), "equal again");
+    has(added(&pair), "have the same data again");
     assert_eq!(column(&us, sums).await, ["1.2345"]);
 
     // A change with the dropped column stops the stream for good.
@@ -111,7 +111,7 @@ async fn what_was_not_compared_never_counts_as_equal() {
     let pages = "CREATE TABLE pages (id int, part int NOT NULL DEFAULT 1, hits int, body text,
       PRIMARY KEY (id, part)); ALTER TABLE pages ALTER body SET STORAGE EXTERNAL";
     both(&format!("{ODD_KEYS}; {pages}")).await;
-    has(unequal(), "app: public.pages: it is not replicated");
+    has(unequal(), "app: public.pages: the table is not replicated");
     added(&pair);
     eu.batch_execute(&format!(
         "{ODD_ROWS}; INSERT INTO pages VALUES (1, 1, 0, repeat('ab', 5000))"
@@ -141,6 +141,6 @@ async fn what_was_not_compared_never_counts_as_equal() {
     has(said(&pair.try_move("emea", US)), "public.pages");
 
     writes.abort();
-    has(added(&pair), "equal again");
+    has(added(&pair), "have the same data again");
     has(pair.verb(&["verify", "shop"]), "no difference");
 }

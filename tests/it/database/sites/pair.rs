@@ -245,7 +245,9 @@ impl Pair {
     /// How many refills the agents have committed.
     pub fn refills(&self) -> usize {
         (0..self.rig.instances().len())
-            .map(|at| self.rig.log(at).matches("the refill is committed").count())
+            .map(|at| {
+                self.rig.log(at).matches("finished reloading the other site's partitions").count()
+            })
             .sum()
     }
 }

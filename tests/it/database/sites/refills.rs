@@ -135,7 +135,7 @@ async fn the_slots_of_an_absent_site_go_before_the_disk_is_full_and_it_is_refill
         admin.batch_execute(if round % 10 == 9 { "CHECKPOINT" } else { WAL }).await.unwrap();
     }
     pair.app(EU).await.batch_execute("INSERT INTO orders (token) VALUES ('late')").await.unwrap();
-    assert!(pair.rig.log(at).contains("the other site will be refilled"));
+    assert!(pair.rig.log(at).contains("the other site will have to load this site's data again"));
     pair.heal().await;
     within(REDUNDANT, "the refill", async || pair.refills() > refills).await;
     pair.calm().await;

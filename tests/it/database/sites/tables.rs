@@ -47,7 +47,9 @@ pub(super) async fn guards_refuse_what_would_differ(pair: &Pair) {
     us.batch_execute("ALTER TABLE accounts DISABLE TRIGGER zz_regent_guard").await.unwrap();
     let refused = said(&pair.try_move("amer", EU));
     assert!(refused.contains("public.accounts: its guard is missing"), "{refused}");
-    assert!(said(&pair.add(&[])).contains("the guards are back: public.accounts in orders-us"));
+    assert!(
+        said(&pair.add(&[])).contains("restored the write guards: public.accounts in orders-us")
+    );
 }
 
 pub(super) async fn a_migration_adds_a_table_and_a_column(pair: &Pair) {
@@ -103,7 +105,7 @@ async fn a_stuck_stream_is_explained_and_a_table_with_rows_needs_one_owner() {
             .await
             .unwrap();
     }
-    assert!(said(&pair.add(&["--discard"])).contains("one site must own all partitions"));
+    assert!(said(&pair.add(&["--discard"])).contains("move all partitions to one site first"));
     assert!(said(&pair.try_move("amer", EU)).contains("public.seeds: it is not replicated"));
     us.batch_execute("ALTER TABLE seeds SET UNLOGGED").await.unwrap();
     pair.hand_over("amer", EU);
