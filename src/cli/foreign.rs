@@ -33,8 +33,8 @@ const EQUIVALENTS: &[(&str, &str, &str)] = &[
         "A service that has had a primary cannot follow an external primary again.\n\
          Declare a new service with policy.follow, then run `regent services apply -f FILE`"),
     (CNPG, "promote",
-        "Use `regent switchover SERVICE --to INSTANCE --wait`.\n\
-         If the primary is down, use `regent failover SERVICE --to INSTANCE --yes`"),
+        "Use `regent switchover SERVICE --to INSTANCE --reason TEXT --wait`.\n\
+         If the primary is down, use `regent failover SERVICE --to INSTANCE --reason TEXT --yes`"),
     (CNPG, "psql", CONNECT),
     (CNPG, "destroy",
         "To clone a standby again, use `regent reinit SERVICE INSTANCE --reason TEXT --yes`.\n\

@@ -70,7 +70,7 @@ fn what_cannot_be_read_is_refused_with_its_path() {
         (text("x"), "node.metadata.regent: it must be a map"),
         (map(&[("service", map(&[]))]), "node.metadata.regent.service: unknown field"),
         (map(&[("services", text("x"))]), "node.metadata.regent.services: it must be a map"),
-        (service("-", map(&[])), "node.metadata.regent.services.-: it has '-'"),
+        (service("-", map(&[])), "node.metadata.regent.services.-: it contains '-'"),
         (service("a", text("x")), "node.metadata.regent.services.a: it must be a map"),
         (service("a", map(&[("wrte", text("x"))])), "….services.a.wrte: unknown field"),
         (service("a", map(&[("read", map(&[]))])), "….services.a.read: it must be a string"),

@@ -102,7 +102,7 @@ fn request(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> S
         head.pair("old primary", old_primary(seen, from, &terms));
     }
     for (at, what) in missing.iter().enumerate() {
-        head.pair(if at == 0 { "missing proof" } else { " " }, what);
+        head.pair(if at == 0 { "because" } else { " " }, what);
     }
     head.pair("lost at most", loss_text(asked.loss.as_ref()));
     if let Some(proof) = proof(asked) {

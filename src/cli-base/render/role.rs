@@ -363,7 +363,7 @@ fn role_change_pairs(head: &mut Table, row: &v1::Operation) {
     }
     head.pair("primary", format!("{} -> {}", or_dash(&row.from), or_dash(&row.to)));
     head.pair("epoch", row.epoch.as_ref().map(text::epoch).unwrap_or_default());
-    head.pair("old primary fenced", &row.out);
+    head.pair("old primary fenced", row.out_proof.as_ref().map_or(&row.out, |it| &it.text));
     head.pair(
         "new primary's data",
         row.complete_proof.as_ref().map_or(&row.complete, |it| &it.text),

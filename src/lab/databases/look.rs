@@ -337,7 +337,7 @@ mod tests {
         assert_eq!(value["policy"]["mode"], "quorum");
         assert_eq!((&value["user"], &value["haproxy"]), (&"app".into(), &Value::Null));
         let why = redundant(&lab).await.expect_err("nothing runs");
-        assert!(why.contains("pg1 is silent"), "{why}");
+        assert!(why.contains("pg1 is not responding"), "{why}");
     }
 
     #[test]

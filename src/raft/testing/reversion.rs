@@ -28,7 +28,7 @@ async fn a_follower_that_lost_what_it_acknowledged_is_named_and_no_longer_counte
     cluster.crash(bad, 2);
     cluster.disks.insert(bad, old);
     cluster.start(bad).await;
-    let name = format!("node {bad} lost entries");
+    let name = format!("coordinator {bad} lost Raft log entries");
     until("it is named", || cluster.status(leader).trouble.contains(&name)).await;
     // With the other one the leader goes on, in the same term.
     let last = cluster.write("without it").await;

@@ -67,7 +67,7 @@ mod tests {
         let reasons =
             vec![reason!(no_stop_receipt, holder = "a"), reason!(milliseconds, ms = 7_u64)];
         let wire = reason_out(&reason!(several, reasons)).expect("it is not empty");
-        assert_eq!(wire.text, "a has not said that it stopped; 7 ms");
+        assert_eq!(wire.text, "a has not confirmed that it has stopped; 7 ms");
         let back = reason_in(wire.clone());
         assert_eq!(back.code(), Some("several"));
         assert_eq!(reason_out(&back), Some(wire));

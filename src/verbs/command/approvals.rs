@@ -467,8 +467,8 @@ mod tests {
     fn the_screen_of_a_request_takes_proofs_and_loss_from_its_fields() {
         let asked = failover("orders").approval.expect("a request");
         let text = question::screen("orders", &v1::ExplainResponse::default(), &asked);
-        assert!(text.contains("missing proof  pg1 may still serve\n"), "{text}");
-        assert!(text.contains("lost likely    If the old primary still runs"), "{text}");
+        assert!(text.contains("because       pg1 may still be serving clients"), "{text}");
+        assert!(text.contains("likely loss   If the old primary is still running"), "{text}");
         assert!(text.contains("622"), "{text}");
     }
 }

@@ -124,9 +124,13 @@ mod tests {
             ("\"stay\"", "\"sleep\"", "f:11: steps[1].do: there is no step \"sleep\""),
             (", seconds = 300", "", "f:11: steps[1].seconds: it is missing"),
             ("\"home\"", "\"kill\", to = \"pg2\"", "f:12: steps[2].to: there is no such key"),
-            ("\"stay\"", "\"cut\"", "f:11: steps[1].seconds: no cut lasts that long"),
-            ("05:00", "03:00", "f:6: window: it never opens"),
-            ("[\"sat\"]", "[]", "f:6: window: it never opens"),
+            (
+                "\"stay\"",
+                "\"cut\"",
+                "f:11: steps[1].seconds: the duration of the network partition is",
+            ),
+            ("05:00", "03:00", "f:6: window: the window would never open"),
+            ("[\"sat\"]", "[]", "f:6: window: the window would never open"),
             ("05:00", "25:00", "f:6: window.to"),
             ("Berlin", "Bonn", "f:6: window.zone: there is no time zone"),
         ] {

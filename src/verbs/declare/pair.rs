@@ -131,8 +131,8 @@ partitions = [
         assert!(parse("f", GOOD).is_ok_and(|spec| spec.is_some_and(|it| it.column == "part")));
         assert_eq!(parse("f", "name = \"orders\""), Ok(None));
         for (from, to, said) in [
-            ("value = 2", "value = 1", "f:7: partitions[1].value: another partition has it"),
-            ("home = \"us\"", "home = \"ap\"", "f:7: partitions[1].home: ap is no site"),
+            ("value = 2", "value = 1", "f:7: partitions[1].value: another partition already has"),
+            ("home = \"us\"", "home = \"ap\"", "f:7: partitions[1].home: ap is not a site"),
             ("value = 1, ", "", "f:6: partitions[0].value: it is missing"),
             ("\"eu\", \"us\"]", "\"eu\"]", "f:3: sites: the list must contain"),
             ("\"app\"", "\"postgres\"", "f:4: database: Regent keeps"),

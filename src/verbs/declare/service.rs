@@ -341,7 +341,7 @@ mod tests {
         assert_eq!((policy.detection.silent_host_ms, policy.level()), (3_000, 17));
         assert_eq!(policy.check.expect("declared").timeout_ms, 5_000);
         for (from, to, want) in [
-            ("host_ms = 3000", "host_ms = 3001", "use 600 to 3000; for more, raise ttl_ms"),
+            ("host_ms = 3000", "host_ms = 3001", "600 to 3000; for a higher value, raise ttl_ms"),
             ("no_login_ms = 10000", "no_login_ms = 0", "policy.detection.no_login_ms"),
             ("'app'", "'regent_agent'", "reserved for Regent's own roles"),
             ("query = 'SELECT true'", "", "policy.check.query: it is missing"),

@@ -280,9 +280,9 @@ fn who_has_no_address_of_its_own_is_left_out_and_leaves_no_gap() {
     let assigned = endpoints(&table, Side::Read, &here);
     let why: Vec<_> = assigned.unroutable.iter().map(ToString::to_string).collect();
     let wanted = [
-        "named is left out of the endpoints: \"db-2.internal:5432\" is no IP address and port",
-        "portless is left out of the endpoints: 10.0.0.9:0 has no port",
-        "p is left out of the endpoints: another instance has 10.0.0.1:5432 already",
+        "named is omitted from the xDS endpoints: \"db-2.internal:5432\" is not an IP address and port",
+        "portless is omitted from the xDS endpoints: 10.0.0.9:0 has no port",
+        "p is omitted from the xDS endpoints: another instance already has the address 10.0.0.1:5432",
     ];
     assert_eq!(why, wanted);
     let sent = read(&assigned.resource.expect("it is known").body);

@@ -70,7 +70,7 @@ def foreign_claim() -> None:
     kube.call("POST", "persistentvolumeclaims", "", {"metadata": {"name": "shop-1"}, "spec": spec})
     with temporary("shop", instances=1, policy={"mode": "lease"}) as database:
         said = wait("Stalled", lambda: database.reports(Stalled=True), 30)["Stalled"]["message"]
-        expect("shop-1 belongs to something else" in said, said)
+        expect("shop-1 already exists and belongs to another resource" in said, said)
         kube.delete("persistentvolumeclaims", "shop-1")
         database.settle()
 

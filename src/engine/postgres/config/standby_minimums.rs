@@ -243,8 +243,8 @@ mod tests {
     #[test]
     fn each_setting_is_compared_with_what_its_wal_demands() {
         let low = lower([100, 8, 20, 0, 64], [100, 16, 10, 5, 64]);
-        let said = "max_worker_processes = 8 where 16 is needed, \
-                    max_prepared_transactions = 0 where 5 is needed";
+        let said = "max_worker_processes is 8 but must be at least 16, \
+                    max_prepared_transactions is 0 but must be at least 5";
         assert_eq!(list(&low), said);
     }
 }

@@ -309,7 +309,8 @@ mod tests {
         let out = "Checking versions   ok\nChecking types   fatal\n\nSome columns have\nold types.  \
           Drop them.\nThey are in the file:\n    /data/pg_upgrade_output.d/list.txt\n\
           Failure, exiting\n";
-        let wanted = "pg_upgrade refuses: Checking types. Some columns have old types. Drop them.";
+        let wanted =
+            "a pg_upgrade check failed: Checking types. Some columns have old types. Drop them.";
         assert_eq!(refusal(out).as_deref(), Some(wanted));
         assert_eq!(refusal("Checking versions   ok\n"), None);
     }
@@ -320,7 +321,7 @@ mod tests {
           pg_restore: creating TABLE \"public.t\"\npg_restore: creating VIEW \"public.v\"\n\
           pg_restore: while PROCESSING TOC:\n\
           pg_restore: error: could not execute query: ERROR:  column x does not exist\nLINE 1: x\n";
-        let wanted = "in database \"app\", the new version refuses VIEW \"public.v\": \
+        let wanted = "in database \"app\", the new PostgreSQL version rejects VIEW \"public.v\": \
           column x does not exist; change it, or drop it";
         assert_eq!(unrestored(log).as_deref(), Some(wanted));
         assert_eq!(unrestored("pg_restore: creating TABLE \"public.t\"\n"), None);

@@ -136,14 +136,14 @@ mod tests {
     }
 
     #[test]
-    fn a_sound_fleet_takes_three_lines_and_a_common_finding_ten() {
+    fn a_sound_fleet_takes_three_lines_and_a_common_finding_eleven() {
         assert_eq!(
             as_text(&fleet(&Finding::Recovery(Readiness::PastGaps)), false),
             "Examined 1000 services and 3 coordinators: no problem found.\n\n\
              Notes (--all shows them): archive_past_gap\n"
         );
         let troubled = fleet(&Finding::Recovery(Readiness::BackupsUnchecked));
-        assert_eq!([false, true].map(|all| as_text(&troubled, all).lines().count()), [10, 1_004]);
+        assert_eq!([false, true].map(|all| as_text(&troubled, all).lines().count()), [11, 1_005]);
     }
 
     #[test]
