@@ -191,7 +191,7 @@ fn nothing_is_proposed_without_a_term_or_in_one_whose_clocks_lag_behind_the_stat
     leader.state.apply_blank(leader.state.revision().next());
     let decision = leader.decide(LONG_MS + 40);
     assert_eq!(decision.commands, []);
-    assert!(decision.report.iter().any(|line| line.text.contains("clocks are at")));
+    assert!(decision.report.iter().any(|line| line.text.contains("lease timers are at")));
     leader.clock.apply(leader.state.revision(), &[], at(LONG_MS + 60), |_| None);
     assert_eq!(leader.decide(LONG_MS + 60).commands.len(), 1);
 }
@@ -203,7 +203,7 @@ fn a_node_that_a_majority_contradicts_abstains_and_then_starts_its_timers_anew()
     leader.skew = SkewVerdict::Differs { against: 2, peers: 2 };
     let decision = leader.decide(LONG_MS);
     assert_eq!(decision.commands, []);
-    assert!(decision.report[0].text.contains("2 of 2 peers"), "{:?}", decision.report);
+    assert!(decision.report[0].text.contains("2 of 2 other coordinators"), "{:?}", decision.report);
     assert_eq!(leader.decide(LONG_MS + 20), Decision::default(), "said once");
     leader.skew = SkewVerdict::Agrees;
     assert_eq!(leader.decide(LONG_MS + 40).commands, []);
@@ -344,7 +344,7 @@ fn a_new_life_grants_once_nobody_can_believe_in_a_lease_of_the_life_before() {
     assert!(matches!(leader.campaign(0, "db", session), Reply::Queued { ahead: 0, .. }));
     // Counted from this leader's first look, not from whenever the life began.
     let said = leader.decide(5_000);
-    assert!(said.commands.is_empty() && said.report[0].text.contains("suspending grants"));
+    assert!(said.commands.is_empty() && said.report[0].text.contains("granting no leases"));
     leader.renew(5_000, session, 1, Revision(0));
     assert_eq!(leader.decide(5_000 + LONG_MS - 1).commands, []);
     let due = leader.decide(5_000 + LONG_MS).commands;

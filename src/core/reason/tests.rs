@@ -19,7 +19,10 @@ fn refusal() -> Reason {
 
 #[test]
 fn a_template_takes_numbers_names_lists_and_other_reasons() {
-    assert_eq!(refusal().to_string(), "a has not said that it stopped; its lease has not lapsed");
+    assert_eq!(
+        refusal().to_string(),
+        "a has not confirmed that it has stopped; the old primary's lease has not expired"
+    );
     assert_eq!(
         reason!(loss, ms = Some(7), bytes = None).recorded(),
         "7 ms and about unknown bytes"

@@ -47,13 +47,16 @@ async fn a_node_that_is_slower_than_the_cluster_promised_stops_until_the_promise
     // Back: not below what a member is configured with, nor while one does not say.
     let refused = set(&admin, Timing::LAN).await.expect_err("one member is slower");
     assert_eq!(refused.code(), Code::FailedPrecondition);
-    assert!(refused.message().contains(&format!("node {slow}: election_max_ms")), "{refused}");
+    assert!(
+        refused.message().contains(&format!("coordinator {slow}: election_max_ms")),
+        "{refused}"
+    );
     rig.kill(slow).await;
     // A node that is killed inside this process answers on its open connections for a moment.
     let by = Instant::now() + PATIENCE;
     loop {
         let refused = set(&admin, Timing::LAN).await.expect_err("one member is slower or silent");
-        if refused.message().contains("did not say") {
+        if refused.message().contains("did not report its profile") {
             break;
         }
         assert!(Instant::now() < by, "{refused}");

@@ -94,10 +94,13 @@ pub fn a_service_that_cannot_move_says_why() {
     ];
     let said = moves(&wish("eu", ""), &all);
     assert!(
-        said[..2].iter().all(|it| it.ends_with("no instance outside region eu could be primary"))
+        said[..2].iter().all(|it| it.ends_with("no instance outside region eu can become primary"))
     );
-    assert_eq!(said[2], "paused stays: it is paused by ann: upgrade");
-    assert!(said[3].contains("c1 is in a closed area") && said[4].contains("is quarantined"));
+    assert_eq!(said[2], "paused stays: ann has paused the service: upgrade");
+    assert!(
+        said[3].contains("c1 is in an evacuated zone or region")
+            && said[4].contains("is quarantined")
+    );
 }
 
 #[test]

@@ -118,7 +118,7 @@ fn a_handler_that_panics_half_way_leaves_nothing_behind() {
         draft.void_sessions();
         panic!("a wrong handler (this message in the output of the test is expected)");
     });
-    assert_eq!(why, "its handler panicked");
+    assert_eq!(why, "the code that applies the Raft log entry panicked");
 }
 
 /// A service with a primary, by the commands that make one.
@@ -224,7 +224,10 @@ fn a_grant_without_a_higher_epoch_is_rolled_back() {
         draft.set_election(&name, Some(row));
         Ok(Reply::Done { revision: draft.revision })
     });
-    assert!(why.starts_with("S3: a grant without a higher epoch"), "{why}");
+    assert!(
+        why.starts_with("an internal consistency check failed: S3: a grant without a higher epoch"),
+        "{why}"
+    );
 }
 
 #[test]
@@ -234,7 +237,10 @@ fn a_holder_without_a_session_is_rolled_back() {
         draft.end_session(id);
         Ok(Reply::Done { revision: draft.revision })
     });
-    assert!(why.starts_with("a place outlived its session"), "{why}");
+    assert!(
+        why.starts_with("an internal consistency check failed: a place outlived its session"),
+        "{why}"
+    );
 }
 
 #[test]
@@ -246,7 +252,10 @@ fn an_epoch_that_goes_back_is_rolled_back() {
         draft.set_election(&name, Some(row));
         Ok(Reply::Done { revision: draft.revision })
     });
-    assert!(why.starts_with("S3: an election's epoch went back"), "{why}");
+    assert!(
+        why.starts_with("an internal consistency check failed: S3: an election's epoch went back"),
+        "{why}"
+    );
 }
 
 #[test]
@@ -257,7 +266,7 @@ fn a_refusal_after_a_write_is_rolled_back() {
         draft.mark_session(id, marks);
         Err(Rejection::SessionGone { session: id })
     });
-    assert_eq!(why, "it was refused after it wrote");
+    assert_eq!(why, "the Raft log entry was rejected after it had already changed the state");
 }
 
 #[test]
@@ -271,5 +280,10 @@ fn a_partition_that_nobody_declared_is_rolled_back() {
         draft.set_service(&key.0, Some((*service).clone()));
         Ok(Reply::Done { revision: draft.revision })
     });
-    assert!(why.starts_with("the partitions are not those declared"), "{why}");
+    assert!(
+        why.starts_with(
+            "an internal consistency check failed: the partitions are not those declared"
+        ),
+        "{why}"
+    );
 }

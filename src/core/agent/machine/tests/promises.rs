@@ -123,7 +123,7 @@ fn a_block_that_outlasts_its_policy_names_the_promised_rpo() {
     rig.play(&[Paused(false), Passes(200)]);
     let conditions = rig.bench.machine.local().conditions.list(rig.bench.facts.now);
     let block = conditions.iter().find(|it| it.kind == ConditionKind::RpoBlocks).unwrap();
-    assert!(block.detail.contains(&format!("rpo_ms = {RPO_MS}:")), "{}", block.detail);
+    assert!(block.detail.ends_with(&format!("rpo_ms = {RPO_MS}")), "{}", block.detail);
 }
 
 const DISKS: [Disk; 4] = [Disk::Works, Disk::Works, Disk::Fails, Disk::TimesOut];

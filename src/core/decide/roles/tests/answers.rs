@@ -19,19 +19,19 @@ fn two_of_three(policy: &mut Policy) {
 #[test]
 pub fn two_of_three_people_decide_and_each_counts_once() {
     let mut bench = Bench::without_eu(two_of_three);
-    assert!(bench.vote("eve", Say::No).contains("eve is not among them"));
+    assert!(bench.vote("eve", Say::No).contains("eve is not one of the service's approvers"));
     assert_eq!(bench.vote("bob", Say::Yes) + &bench.vote("bob", Say::YesUnproven), "");
     assert!(bench.role().fence.is_none());
     assert_eq!(bench.vote("cy", Say::Yes), "");
     assert!(
-        bench.vote("ann", Say::No).contains("has granted it already"),
+        bench.vote("ann", Say::No).contains("has already granted this request"),
         "the log's order decides"
     );
     bench.run(5_000);
     assert_eq!(bench.holder(), "a", "only one of them has allowed an unproven fence");
     assert_eq!(bench.vote("cy", Say::YesUnproven), "");
     bench.run(500);
-    assert!(bench.vote("cy", Say::Withdraw).contains("c was granted the role"));
+    assert!(bench.vote("cy", Say::Withdraw).contains("c has already been made primary"));
 }
 
 #[test]
@@ -59,10 +59,10 @@ fn with_an_explicit_fence_waiver_a_plain_approval_waits_for_the_proof() {
 pub fn the_requester_cannot_approve_with_another_certificate() {
     let mut bench = Bench::without_eu(|policy| policy.approvals.two_person = true);
     bench.fail_over_abroad();
-    assert!(bench.vote("ann", Say::Yes).contains("cannot approve it too"));
+    assert!(bench.vote("ann", Say::Yes).contains("cannot also approve it"));
     assert_eq!(bench.vote("bob", Say::No), "");
     bench.run(60_000);
-    assert!(bench.vote("cy", Say::Yes).contains("bob has denied it already"));
+    assert!(bench.vote("cy", Say::Yes).contains("bob has already denied this request"));
     bench.fail_over_abroad();
     assert_eq!(bench.vote("cy", Say::Yes), "");
 }
@@ -75,7 +75,7 @@ fn the_person_who_turns_a_switchover_into_a_failover_is_its_requester() {
     let take = Command::Role(service(), RoleCommand::TakeOverFence { fence, verdict, reason });
     assert_eq!(refusal(bench.apply_as(&Principal::new(Role::Operator, "cy"), take)), "");
     bench.cut(&["a", "b"], true, 5_000);
-    assert!(bench.vote("cy", Say::Yes).contains("cannot approve it too"));
+    assert!(bench.vote("cy", Say::Yes).contains("cannot also approve it"));
 }
 
 #[test]
@@ -102,9 +102,9 @@ pub fn neither_an_answer_nor_a_grant_counts_after_the_expiry() {
     let mut bench = Bench::without_eu(|policy| policy.approvals.expire_ms = 10_000);
     let first = bench.asked().id;
     bench.now += 10_000;
-    assert!(bench.vote("bob", Say::Yes).contains("it has expired"));
+    assert!(bench.vote("bob", Say::Yes).contains("the request has expired"));
     bench.run(1_000);
-    assert!(bench.vote_on(first, "bob", Say::Yes).contains("took its place"));
+    assert!(bench.vote_on(first, "bob", Say::Yes).contains("has replaced it"));
     assert_eq!(bench.vote("bob", Say::Yes), "");
     bench.run(1_000);
     assert_eq!(bench.vote("bob", Say::YesUnproven), "");
@@ -125,7 +125,7 @@ pub fn a_candidate_that_holds_less_than_was_shown_makes_the_approval_void() {
     assert_eq!(bench.vote("bob", Say::YesUnproven), "");
     bench.run(5_000);
     assert_eq!((bench.holder(), &bench.asked().answer), ("a", &None));
-    assert!(bench.vote_on(first, "bob", Say::Yes).contains("c holds less WAL than"));
+    assert!(bench.vote_on(first, "bob", Say::Yes).contains("c has less WAL than"));
 }
 
 #[test]
@@ -138,7 +138,11 @@ fn another_candidate_is_another_question() {
     let first = bench.asked().id;
     assert_eq!((bench.vote("bob", Say::Yes).as_str(), bench.asked().candidate.as_str()), ("", "b"));
     bench.cut(&["b"], true, 7_000);
-    assert!(bench.vote_on(first, "cy", Say::Yes).contains("the candidate is c now, and was b"));
+    assert!(
+        bench
+            .vote_on(first, "cy", Say::Yes)
+            .contains("the standby to promote is now c instead of b")
+    );
     assert_eq!(bench.terms().votes, []);
     assert_eq!(bench.operation().kind.wanted(), Some(&name("c")));
 }

@@ -76,7 +76,7 @@ fn the_request_of_a_restore_expires_and_is_asked_again_without_its_votes() {
     bench.cast("bob", first, Say::Yes);
     bench.go(EXPIRE_MS + 1_000, |_| false);
     let [("restore", second, 0)] = bench.open_requests()[..] else { panic!("{:?}", bench.lines) };
-    assert!(is_refused(&bench.cast("cy", first, Say::Yes), "it has expired"));
+    assert!(is_refused(&bench.cast("cy", first, Say::Yes), "the request has expired"));
     bench.cast("cy", second, Say::Yes);
     assert_eq!(bench.cutover().stage, Stage::Ask);
     bench.cast("bob", second, Say::Yes);
@@ -104,7 +104,7 @@ fn a_yes_that_expires_or_is_withdrawn_before_the_stop_stops_no_server() {
         bench.cast("bob", id, Say::Yes);
         bench.cast("cy", id, Say::Yes);
         assert_eq!(bench.cutover().stage, Stage::Stop);
-        assert!(is_refused(&bench.cast("cy", id, Say::Withdraw), "waits for no approver"));
+        assert!(is_refused(&bench.cast("cy", id, Say::Withdraw), "is not waiting for approval"));
     }
 }
 
@@ -122,7 +122,10 @@ fn a_weaker_policy_is_a_request_that_names_its_values() {
     bench.allow_weaker("bob");
     let [("policy", id, 1)] = bench.open_requests()[..] else { panic!("no request") };
     let question = bench.state.approval_requests().next().unwrap().approval.question.to_string();
-    assert_eq!(question, "allow this change of the declaration? approvals.needed from 2 to 1");
+    assert_eq!(
+        question,
+        "allow this change to the service's declaration? approvals.needed from 2 to 1"
+    );
     bench.run(EXPIRE_MS + 1_000);
     bench.cast("cy", id, Say::Yes);
     assert!(bench.open_requests().is_empty());
@@ -154,11 +157,14 @@ fn a_request_for_another_policy_names_the_one_that_it_replaces_and_takes_none_of
         &approver("cy"),
         Command::Spec(SpecCommand::AllowPolicy { spec, reason: "so".into() }),
     );
-    assert!(is_refused(&bench.cast("dee", first, Say::Yes), "approver/cy has made a new request"));
+    assert!(is_refused(
+        &bench.cast("dee", first, Say::Yes),
+        "approver/cy has requested a different change"
+    ));
     let [("policy", second, 1)] = bench.open_requests()[..] else { panic!("no request") };
     bench.cast("cy", second, Say::Withdraw);
     assert!(bench.open_requests().is_empty());
-    assert!(is_refused(&bench.cast("dee", second, Say::Yes), "was withdrawn"));
+    assert!(is_refused(&bench.cast("dee", second, Say::Yes), "has withdrawn their approval"));
 }
 
 fn with_yeses_below_the_level() -> Bench {

@@ -51,7 +51,9 @@ pub fn approved() -> Bench {
     );
     let question = bench.asked().question.to_string();
     assert!(
-        question.contains("the receipts of b, c will prove that a cannot commit"),
+        question.contains(
+            "b, c will confirm that they have detached, which proves that a can no longer commit"
+        ),
         "{question}"
     );
     assert_eq!(bench.vote("bob", Say::YesUnproven), "");
@@ -124,7 +126,7 @@ pub fn an_automatic_failover_leaves_the_zone_only_with_a_yes() {
         approval: None,
     };
     let refused = refusal(bench.apply_as(&Principal::cluster(), Command::Role(service(), grant)));
-    assert!(refused.contains("ask_before_failover is \"leaves_zone\""), "{refused}");
+    assert!(refused.contains("ask_before_failover = \"leaves_zone\""), "{refused}");
     assert_eq!(bench.vote("bob", Say::Yes), "");
     bench.run(3_000);
     assert_eq!(bench.holder(), "c");

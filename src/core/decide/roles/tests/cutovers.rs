@@ -120,9 +120,9 @@ fn a_cutover_stops_all_servers_without_a_failover_and_ends_with_a_new_epoch() {
     let before = bench.role().epoch;
     assert!(bench.agents.values().all(|sim| sim.world.run == Run::Down));
     assert_eq!((bench.holder(), bench.role().lease.is_some()), ("", false));
-    assert!(is_refused(&bench.abort(), "has replaced the data"));
+    assert!(is_refused(&bench.abort(), "has already replaced the data"));
     let first = Command::Role(service(), RoleCommand::GrantFirst { candidate: name("a") });
-    assert!(is_refused(&bench.apply(first), "is under way"));
+    assert!(is_refused(&bench.apply(first), "is in progress"));
     bench.go(3_000, |_| false);
     assert!(bench.serves() && bench.holder() == "a" && bench.role().epoch > before);
     assert_eq!(bench.state.operations().len(), 0);
@@ -157,9 +157,9 @@ fn a_dry_run_and_a_rehearsal_stop_nothing() {
     for (depth, last) in [(Depth::DryRun, Stage::Check), (Depth::Rehearsal, Stage::Copy)] {
         let mut bench = Bench::established(spec(Mode::Quorum));
         let before = bench.role().clone();
-        assert!(is_refused(&bench.begin(Goal::Back, depth), "no kept data"));
+        assert!(is_refused(&bench.begin(Goal::Back, depth), "no previous data"));
         bench.begin(restore(), depth);
-        assert!(is_refused(&bench.begin(UPGRADE, depth), "is under way"));
+        assert!(is_refused(&bench.begin(UPGRADE, depth), "is in progress"));
         bench.go(2_000, |_| false);
         assert_eq!(
             (bench.cutover().stage, bench.cutover().is_open(), bench.role()),
@@ -173,7 +173,7 @@ fn the_old_primary_serves_again_when_a_standby_is_lost_during_the_stop() {
     let mut bench = Bench::at_stage(UPGRADE, Stage::Seal);
     bench.agents.get_mut("c").unwrap().cut = true;
     bench.go(9_000, |_| false);
-    assert!(bench.given_up().contains("the agent of c does not report"), "{}", bench.given_up());
+    assert!(bench.given_up().contains("the agent of c is not reporting"), "{}", bench.given_up());
     assert!(bench.serves() && bench.holder() == "a", "{:#?}", bench.lines);
 }
 
@@ -184,12 +184,17 @@ fn a_standby_leads_the_new_data_when_the_builder_is_lost_in_the_swap() {
     bench.go(9_000, |_| false);
     assert!(bench.serves() && bench.holder() != "a", "{:#?}", bench.lines);
     assert!(!bench.role().counts(&name("a")) && bench.cutover().order_for(&name("a")).halts);
-    assert!(is_refused(&bench.begin(Goal::Back, Depth::Whole), "a has not swapped"));
+    assert!(is_refused(
+        &bench.begin(Goal::Back, Depth::Whole),
+        "a has not yet switched to the new data"
+    ));
 }
 
 #[test]
 fn a_role_change_ends_an_upgrade_and_no_restore() {
-    for (goal, why) in [(UPGRADE, "a leaves its role"), (restore(), "")] {
+    for (goal, why) in
+        [(UPGRADE, "a is no longer the primary, or is being replaced"), (restore(), "")]
+    {
         let mut bench = Bench::at_stage(goal, Stage::Copy);
         bench.switchover(Some("b"));
         bench.run(2_000);
@@ -234,7 +239,7 @@ fn a_new_start_of_an_agent_gives_the_cutover_up() {
             RoleCommand::AcceptStart { instance: name("a"), start, level: None },
         ),
     );
-    assert_eq!(bench.given_up(), "the agent of a has started again");
+    assert_eq!(bench.given_up(), "the agent of a has restarted");
 }
 
 #[test]
@@ -250,14 +255,14 @@ fn approvers_allow_a_loss_and_the_instances_stay_as_they_are_meanwhile() {
         expect: Expect::Any,
         settings: None,
     });
-    assert!(is_refused(&bench.apply(put), "is under way"));
+    assert!(is_refused(&bench.apply(put), "is in progress"));
     for (person, stage) in
         [("ann", Stage::Ask), ("bob", Stage::Ask), ("bob", Stage::Ask), ("cy", Stage::Ready)]
     {
         let approve = CutoverChange::Approve { id: bench.cutover().id, reason: "read".into() };
         let reply = bench.change(&Principal::new(Role::Approver, person), approve);
         assert_eq!(
-            (is_refused(&reply, "asked for this restore"), bench.cutover().stage),
+            (is_refused(&reply, "requested this restore"), bench.cutover().stage),
             (person == "ann", stage)
         );
     }

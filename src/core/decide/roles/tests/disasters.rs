@@ -115,7 +115,7 @@ fn a_lost_zone_asks_only_where_a_failover_would_and_needs_standbys_and_agents_th
     let mut two_in_a_zone = spec(Mode::Quorum);
     two_in_a_zone.instances[1].locality.zone = "z0".into();
     for (mut site, said) in [
-        (Site::current(two_in_a_zone), "would wait for a standby"),
+        (Site::current(two_in_a_zone), "would hang, waiting for a synchronous standby"),
         (Site::new(spec(Mode::Quorum)), "older release"),
     ] {
         site.ask(plan(&[lose(Extent::Zone)]), false);
@@ -141,7 +141,7 @@ pub fn a_drill_promotes_no_standby_that_lacks_a_commit() {
     let grant = RoleCommand::GrantRole { fence, candidate: name("b"), loss, approval: None };
     let refused =
         refusal(site.bench.apply_as(&Principal::cluster(), Command::Role(service(), grant)));
-    assert!(refused.contains("has each commit"), "{refused}");
+    assert!(refused.contains("has every commit"), "{refused}");
     site.bench.agents.values_mut().for_each(|sim| sim.starves = false);
     site.ends(Outcome::Aborted, "", "a");
 }

@@ -193,7 +193,7 @@ fn a_drill_that_kills_the_primary_goes_home_and_begins_no_cooldown() {
 fn whatever_ends_a_drill_the_primary_goes_home() {
     let cases: [(Happens, Outcome, &str); 9] = [
         (|it| it.term += 1, Outcome::Passed, ""),
-        (|it| it.probe = None, Outcome::Interrupted, "silent"),
+        (|it| it.probe = None, Outcome::Interrupted, "has stopped reporting"),
         (|it| it.abort(false), Outcome::Aborted, "enough"),
         (|it| it.probe.as_mut().unwrap().gap_ms = 1_001, Outcome::MissedTarget, "rto_ms"),
         (
@@ -205,14 +205,14 @@ fn whatever_ends_a_drill_the_primary_goes_home() {
         (
             |it| it.probe.as_mut().unwrap().errors_percent = 21,
             Outcome::Aborted,
-            "probe_errors_percent is red",
+            "probe_errors_percent is exceeded",
         ),
         (
             |it| it.bench.agents.get_mut("c").unwrap().starves = true,
             Outcome::Aborted,
-            "lag_ms is red",
+            "lag_ms is exceeded",
         ),
-        (|it| it.bench.cut(&["b"], true, 0), Outcome::Interrupted, "is no part of it"),
+        (|it| it.bench.cut(&["b"], true, 0), Outcome::Interrupted, "is not part of the drill"),
     ];
     for (happens, outcome, said) in cases {
         let mut site = Site::new(spec(Mode::Quorum));
@@ -227,7 +227,7 @@ fn whatever_ends_a_drill_the_primary_goes_home() {
 #[test]
 fn a_primary_stays_away_if_its_home_is_gone_or_people_say_so() {
     let cases: [(Happens, Outcome, &str); 2] = [
-        (|it| it.bench.cut(&["a"], true, 0), Outcome::Interrupted, "a does not report"),
+        (|it| it.bench.cut(&["a"], true, 0), Outcome::Interrupted, "a is not reporting"),
         (|it| it.abort(true), Outcome::Aborted, "enough"),
     ];
     for (happens, outcome, said) in cases {
@@ -243,11 +243,11 @@ fn a_primary_stays_away_if_its_home_is_gone_or_people_say_so() {
 #[test]
 fn a_drill_that_is_not_safe_changes_nothing_and_says_why() {
     let cases: [(Happens, &str); 7] = [
-        (|it| it.bench.cut(&["c"], true, 1_000), "c does not report"),
+        (|it| it.bench.cut(&["c"], true, 1_000), "c is not reporting"),
         (|it| _ = it.bench.window(WindowKind::Freeze, 0, 60_000), "(sale) holds"),
         (
             |it| _ = it.bench.window(WindowKind::Freeze, 60_000, 60_000),
-            "before the primary is home",
+            "before the drill has switched back to the original primary",
         ),
         (
             |it| {
@@ -263,7 +263,7 @@ fn a_drill_that_is_not_safe_changes_nothing_and_says_why() {
             "cannot write: no such role",
         ),
         (|it| *it = Site::new(spec(Mode::Lease)), "are lost"),
-        (|it| it.bench = Bench::without_eu(|_| {}), "is open"),
+        (|it| it.bench = Bench::without_eu(|_| {}), "is in progress"),
     ];
     for (happens, said) in cases {
         let mut site = Site::new(spec(Mode::Quorum));
@@ -291,7 +291,7 @@ fn no_fault_is_caused_that_rehearses_no_failover_or_would_stand_in_the_way_of_on
     site.ends(Outcome::NotStarted, "if the primary failed meanwhile", "a");
     let mut site = Site::new(over_regions(SyncScope::Region));
     site.ask(plan(&[Step::Strike { fault: Fault::Kill, instance: Some(name("b")) }]), false);
-    site.ends(Outcome::NotStarted, "commits would wait", "a");
+    site.ends(Outcome::NotStarted, "commits would hang", "a");
     site.ask(
         plan(&[Step::Switchover { to: Destination::Instance(name("c")), unprotected: true }, KILL]),
         false,
@@ -319,7 +319,7 @@ fn one_drill_runs_at_a_time_and_a_name_once_in_its_window() {
         ..plan(&[AWAY, STAY])
     };
     site.ask(windowed.clone(), true);
-    site.ends(Outcome::NotStarted, "window is closed", "a");
+    site.ends(Outcome::NotStarted, "window is not open", "a");
     let revision = site.ask(windowed.clone(), false).revision().unwrap();
     site.run(5_000);
     assert_eq!(site.ask(windowed.clone(), false), Reply::Unchanged { revision });
@@ -370,7 +370,8 @@ fn a_restore_may_last_long_holds_no_other_drill_up_and_ends_with_its_runner() {
     let mut site = Site::new(spec(Mode::Quorum));
     let restore = [Step::Restore { recipe: "nightly".into() }];
     assert!(
-        refusal(site.ask(plan(&[restore[0].clone(), AWAY]), false)).contains("a plan of its own")
+        refusal(site.ask(plan(&[restore[0].clone(), AWAY]), false))
+            .contains("the only step of its plan")
     );
     site.probe = Some(Measured::default());
     site.ask(plan(&restore), false);
@@ -396,7 +397,7 @@ fn a_drill_names_the_standby_that_it_waits_for() {
     }
     site.bench.cut(&["a"], true, 0);
     site.run(20_000);
-    assert_eq!(awaited(&site).as_deref(), Some("a does not report"));
+    assert_eq!(awaited(&site).as_deref(), Some("a is not reporting"));
     site.bench.cut(&["a"], false, 0);
     site.ends(Outcome::Passed, "", "a");
     assert_eq!(awaited(&site), None);

@@ -309,7 +309,7 @@ fn a_wish_never_costs_an_acknowledged_row() {
 #[test]
 fn a_wish_for_whoever_cannot_be_primary_is_refused_and_nothing_is_fenced() {
     let mut bench = Bench::established(spec(Mode::Quorum));
-    for (wished, why) in [("a", "a is the primary already"), ("d", "d is not declared")] {
+    for (wished, why) in [("a", "a is already the primary"), ("d", "d is not declared")] {
         let kind = FenceKind::Failover { verdict: "operator".into(), to: Some(name(wished)) };
         let (seen, reason) = (bench.role().epoch, "a test".to_owned());
         let reply = bench.apply(Command::Role(

@@ -89,7 +89,7 @@ fn a_delayed_standby_is_a_copy_only_while_it_streams() {
     end_stream_of_c(&mut older);
     assert_eq!(
         may_stop(&older, "b"),
-        "waits: without b, the service needs c to stream and keep up"
+        "waits: before b can stop, c must be streaming and caught up"
     );
 }
 
@@ -108,8 +108,7 @@ fn a_host_waits_while_the_majority_needs_its_coordinator() {
     let copy = "safe: writes continue, and a standby keeps a complete copy";
     let majority = "safe: 2 of 3 coordinators keep running, which is a majority";
     assert_eq!(may_reboot(&bench, "h1", "h0 h1 h2"), [majority, copy]);
-    let waits =
-        "waits: only 1 of 3 coordinators would be left, because these are unreachable or behind: 3";
+    let waits = "waits: only 1 of 3 coordinators would be left, because these are unreachable or lagging: 3";
     assert_eq!(may_reboot(&bench, "h1", "h0 h1 h2!")[0], waits);
     assert_eq!(
         may_reboot(&bench, "h2", "h0 h1 h2!"),
@@ -180,7 +179,7 @@ fn under_a_hard_rpo_a_local_switchover_waits_for_the_replay_of_the_other_region(
     }
     let slow = switchover(&bench);
     assert!(
-        slow.pause_ms.unwrap() > 25_000 && slow.to_string().ends_with("for the replay of c"),
+        slow.pause_ms.unwrap() > 25_000 && slow.to_string().ends_with("for c to replay its WAL"),
         "{slow}"
     );
     assert!(may_reboot(&bench, "h0", "n1 n2 n3")[0].starts_with("waits"));
@@ -210,7 +209,8 @@ fn an_area_is_needed_for_its_primary_for_a_hard_rpo_and_for_the_majority() {
 
     let bench = Bench::established(over_regions(SyncScope::Regions));
     assert!(
-        left(&area("us"), &view(&bench), &[])[0].ends_with("its commits would wait for a standby")
+        left(&area("us"), &view(&bench), &[])[0]
+            .ends_with("commits would hang, waiting for a synchronous standby")
     );
 }
 
@@ -235,7 +235,7 @@ fn a_stop_waits_for_a_standby_that_is_catching_up() {
     for host in ["h0", "h1"] {
         let said = &may_reboot(&bench, host, "n1 n2 n3")[0];
         assert!(
-            said.starts_with("waits") && said.ends_with("needs c to stream and keep up"),
+            said.starts_with("waits") && said.ends_with("c must be streaming and caught up"),
             "{said}"
         );
     }
@@ -247,7 +247,7 @@ fn a_stop_waits_for_a_standby_that_is_catching_up() {
     assert!(may_reboot(&both, "h0", "n1 n2 n3")[0].starts_with("waits"));
     assert!(
         may_reboot(&both, "h1", "n1 n2 n3")[0]
-            .starts_with("safe: the stop does no harm, but the other"),
+            .starts_with("safe: the stop itself causes no harm, but the other"),
         "c is no worse than b"
     );
 }

@@ -152,7 +152,7 @@ pub fn a_hold_without_witnesses_needs_a_waiver_also_if_the_policy_accepts_any_lo
     let mut bench = holding(&[], accepts_any_loss).restored_with_only(&["b", "c"]);
     bench.run(LONG_MS);
     assert_eq!(bench.holder(), "");
-    needs_a_waiver(bench, "needs no standby");
+    needs_a_waiver(bench, "its commits need no standby");
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn a_paused_lease_mode_primary_has_no_deadline_and_needs_a_waiver() {
     bench.apply(pause(true));
     let mut bench = bench.restored_with_only(&["b", "c"]);
     bench.apply(pause(false));
-    needs_a_waiver(bench, "has no deadline");
+    needs_a_waiver(bench, "no deadline stops it");
 }
 
 #[test]

@@ -98,7 +98,10 @@ fn where_no_instance_can_stream_from_any_other_the_role_does_not_go_round() {
         let most = if sync_standbys == 1 { 1 } else { ALL.len() };
         assert!(grant_count(&mut bench) <= most, "{:#?}", bench.lines);
         let said = bench.lines.last().unwrap();
-        assert!(said.contains("too few standbys stream") && said.contains("no failover"), "{said}");
+        assert!(
+            said.contains("too few standbys are streaming") && said.contains("does not fail over"),
+            "{said}"
+        );
         bench.agents.values_mut().for_each(|it| it.starves = false);
         bench.run(3_000);
         assert_eq!(bench.open(), [bench.holder()]);

@@ -38,7 +38,7 @@ fn a_stall_of_shared_storage_moves_no_role() {
     }
     bench.decide_for(&ALL, 15_000);
     assert!(bench.proposals().is_empty(), "{:?}", bench.lines);
-    let said = bench.lines.iter().any(|line| line.contains("has a disk that takes writes"));
+    let said = bench.lines.iter().any(|line| line.contains("can write to its disk"));
     assert!(said, "{:?}", bench.lines);
     // Where one of them is well, it takes over.
     bench.says("c", |seen| seen.conditions.clear());

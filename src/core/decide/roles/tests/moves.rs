@@ -61,7 +61,7 @@ fn a_forced_move_asks_in_the_name_of_its_operator_and_a_planned_one_loses_nothin
     assert_eq!(end(&bench).as_deref(), Some("0 services have moved, 1 stays where it is"));
     assert_eq!(begin(&mut bench, MoveKind::Forced, "eu", ""), "");
     bench.run(20_000);
-    assert!(end(&bench).is_none() && bench.vote("ann", Say::Yes).contains("cannot approve"));
+    assert!(end(&bench).is_none() && bench.vote("ann", Say::Yes).contains("cannot also approve"));
     assert_eq!(bench.vote("bob", Say::YesUnproven), "");
     bench.run(1_000);
     assert_eq!(
@@ -79,10 +79,14 @@ fn a_step_is_refused_after_an_abort_or_a_skip_and_so_is_a_second_move_there() {
         );
         assert_eq!(begin(&mut bench, MoveKind::Planned, "eu", ""), "");
         let (id, step) = (bench.state.revision(), bench.decide().commands.remove(0));
-        assert!(begin(&mut bench, MoveKind::Planned, "eu", "z0").contains("runs in region eu"));
+        assert!(
+            begin(&mut bench, MoveKind::Planned, "eu", "z0")
+                .contains("is in progress in region eu")
+        );
         bench.apply(Command::Move(MoveCommand::Steer { id, steer, reason: "so".into() }));
         assert!(
-            refusal(bench.apply_as(&Principal::cluster(), step)).contains("no move is to take")
+            refusal(bench.apply_as(&Principal::cluster(), step))
+                .contains("no evacuation or failback is due to move")
         );
     }
 }

@@ -21,7 +21,10 @@ fn a_hold_lapses_after_its_limit_and_the_loss_is_the_one_that_was_shown() {
     {
         let (fence, last) = (bench.fence(), Lapsed { session: last.session, seen });
         let early = Command::Role(service(), RoleCommand::LapseHold { fence, last, limit_ms });
-        assert!(refusal(bench.apply_as(&Principal::cluster(), early)).contains("has not waited"));
+        assert!(
+            refusal(bench.apply_as(&Principal::cluster(), early))
+                .contains("have not yet passed since the primary's last lease renewal")
+        );
     }
     bench.run(LIMIT_MS - 2_000);
     assert_eq!(bench.holder(), "a", "the margins are not over");
@@ -105,7 +108,7 @@ fn a_limit_that_would_prove_nothing_is_reported_before_a_cut() {
     bench.put(spec);
     bench.decide_for(&["a", "b", "c"], 500);
     assert!(
-        bench.lines.iter().any(|it| it.contains("hold_limit_ms proves nothing")),
+        bench.lines.iter().any(|it| it.contains("cannot rely on hold_limit_ms")),
         "{:#?}",
         bench.lines
     );

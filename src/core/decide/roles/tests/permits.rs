@@ -124,7 +124,7 @@ fn no_instance_stops_beside_a_dead_standby_and_the_work_says_why() {
             ask(&mut bench, kind, &[who]);
             assert_eq!(
                 waits_for(&mut bench),
-                format!("without {who}, the service needs c to stream and keep up")
+                format!("before {who} can stop, c must be streaming and caught up")
             );
             assert!(told(&bench).is_empty());
         }
@@ -225,14 +225,14 @@ fn a_standby_that_does_not_come_back_keeps_the_permit_and_its_repair_replaces_th
     assert!(matches!(bench.apply(reinit.clone()), Reply::Rejected(_)), "the restart gets on");
     starts(&mut bench, "b");
     bench.says("b", |seen| has(seen, ConditionKind::StartsFail));
-    assert!(waits_for(&mut bench).starts_with("b does not come back"));
+    assert!(waits_for(&mut bench).starts_with("b has failed to come back up"));
     assert_eq!(told(&bench), ["b"]);
 
     assert!(matches!(bench.apply(reinit), Reply::Done { .. }));
     bench.decide_for(&ALL, 2_500);
     assert_eq!((told(&bench), work(&bench).kind), (vec!["b"], REINIT));
     let record = &bench.state.operation_records()[&(Some(service()), rolling)];
-    assert!(record.end.as_ref().unwrap().why.to_string().contains("has replaced it"), "{record:?}");
+    assert!(record.end.as_ref().unwrap().why.to_string().contains("replaced it"), "{record:?}");
 }
 
 #[test]
@@ -258,7 +258,7 @@ fn one_of_two_restarts_but_is_cloned_only_if_it_is_broken_or_by_an_override() {
     finish(&mut bench, "b");
     ask(&mut bench, REINIT, &["b"]);
     bench.decide_for(&ALL, 3_000);
-    assert!(work(&bench).end.as_ref().unwrap().to_string().contains("the whole clone"));
+    assert!(work(&bench).end.as_ref().unwrap().to_string().contains("is fully cloned"));
     starts(&mut bench, "b");
     ask(&mut bench, REINIT, &["b"]);
     assert_eq!(permitted(&bench), Some("b"));
@@ -276,7 +276,7 @@ fn standbys_try_the_restart_first_while_no_agent_can_log_in() {
         });
     }
     ask(&mut bench, RESTART, &["a"]);
-    assert!(waits_for(&mut bench).contains("needs b, c"), "{:#?}", bench.lines);
+    assert!(waits_for(&mut bench).contains("b, c must be streaming"), "{:#?}", bench.lines);
     ask(&mut bench, RESTART, &[]);
     for (who, well) in cured {
         assert_eq!(told(&bench), [who], "{:#?}", bench.lines);
@@ -294,7 +294,7 @@ fn a_single_instance_whose_agent_cannot_log_in_is_not_restarted() {
     bench.put(spec);
     bench.says("a", |seen| has(seen, ConditionKind::LoginRefused));
     ask(&mut bench, RESTART, &[]);
-    assert!(waits_for(&mut bench).contains("stays closed"), "{:#?}", bench.lines);
+    assert!(waits_for(&mut bench).contains("would stay closed"), "{:#?}", bench.lines);
 }
 
 /// The agent says its start again, as one of this release.

@@ -84,7 +84,7 @@ fn no_checkpoint_is_waited_for_where_the_disk_is_full() {
     announce(&mut bench, Some("c"));
     bench.decide_for(&ALL, TICK);
     assert_eq!(bench.proposals(), ["CloseFence"]);
-    assert!(bench.lines.iter().any(|line| line.contains("make room")), "{:?}", bench.lines);
+    assert!(bench.lines.iter().any(|line| line.contains("free some space")), "{:?}", bench.lines);
 }
 
 #[test]

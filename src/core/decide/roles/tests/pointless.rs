@@ -24,7 +24,7 @@ fn a_healthy_primary_is_not_fenced_while_no_standby_could_take_over() {
         assert_eq!(refusal(&bench, None), "", "c could take over");
         bench.says("c", |seen| seen.run = Run::Rebuilding);
         let why = refusal(&bench, None);
-        assert!(why.ends_with("b does not report; c is being cloned or rewound"), "{why}");
+        assert!(why.ends_with("b is not reporting; c is being cloned or rewound"), "{why}");
     }
 }
 

@@ -199,7 +199,10 @@ fn an_approval_request_names_the_loss_of_a_running_primary_before_the_likely_one
     let mut bench = Bench::established(spec(Mode::Lease));
     bench.cut(&["a"], true, 30_000);
     let question = bench.asked().question.to_string();
-    assert!(question.contains("? If the old primary still runs, all its commits"), "{question}");
+    assert!(
+        question.contains("? If the old primary is still running, all its commits"),
+        "{question}"
+    );
     assert_eq!(bench.asked().loss.ms, None);
 }
 
@@ -211,7 +214,7 @@ fn a_failover_after_commits_that_skipped_the_standbys_has_an_unknown_loss() {
     it.bench.cut(&["a"], true, 3_000);
     assert_eq!((it.bench.holder(), it.bench.operation().loss), ("b", Loss::default()));
     assert!(listed(&it.after(200)).contains(&"critical commits_lost".to_owned()));
-    assert!(forecast.ends_with("the loss has no known bound."), "{forecast}");
+    assert!(forecast.ends_with("an unknown amount of data may be lost."), "{forecast}");
 }
 
 #[test]
@@ -302,8 +305,8 @@ fn the_next_failover_names_its_heir_its_loss_and_the_replay_that_it_waits_for() 
     assert_eq!(next_failover(&bench), "If a dies now, b or c takes over and loses nothing.");
     let held = |kind| Condition::new(kind, 0, "");
     bench.says("b", |seen| seen.conditions = vec![held(ConditionKind::PeerRefuses)]);
-    let unfit = "If a dies now, c takes over and loses nothing, but writes may not return: \
-                 b cannot log in to its peers.";
+    let unfit = "If a dies now, c takes over and loses nothing, but writes may not resume, \
+                 because b cannot log in to the other instances.";
     assert_eq!(next_failover(&bench), unfit);
     bench.says("b", |seen| seen.conditions = vec![held(ConditionKind::HostDiffers)]);
     assert_eq!(next_failover(&bench), "If a dies now, c takes over and loses nothing.");
@@ -317,7 +320,7 @@ fn the_next_failover_names_its_heir_its_loss_and_the_replay_that_it_waits_for() 
     replay_slowly(&mut bench, &["a", "b", "c"], 150..175);
     let said = next_failover(&bench);
     assert!(
-        said.ends_with("nothing, but writes would wait about 3 minutes, for the replay of b."),
+        said.ends_with("nothing, but writes would wait about 3 minutes for b to replay its WAL."),
         "{said}"
     );
 }
@@ -333,11 +336,7 @@ fn a_replay_that_advances_causes_no_approval_request_and_one_that_stands_still_d
     bench.proposals();
     replay_slowly(&mut bench, &["b", "c"], 80..100);
     assert_eq!(bench.proposals(), [""; 0], "{:?}", bench.lines);
-    assert!(
-        bench.lines.last().unwrap().contains("waiting for the replay of b"),
-        "{:?}",
-        bench.lines
-    );
+    assert!(bench.lines.last().unwrap().contains("waiting for b to replay"), "{:?}", bench.lines);
     bench.decide_for(&["b", "c"], 62_000);
     assert_eq!(bench.proposals(), ["AskPeople"]);
 }

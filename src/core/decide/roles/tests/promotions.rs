@@ -42,7 +42,10 @@ fn a_primary_that_waits_for_a_recovering_standby_stays_and_people_are_told() {
         let mut bench = waits_for_c(run);
         assert!(!is_fenced_within(&mut bench, &ALL, 120_000), "{:#?}", bench.lines);
         let said = bench.lines.last().unwrap();
-        assert!(said.contains("the first commit of b waits for the recovery of c"), "{said}");
+        assert!(
+            said.contains("the first commit on b is waiting for c to finish recovery"),
+            "{said}"
+        );
         bench.says("c", |seen| seen.run = Run::Standby);
         assert!(!is_fenced_within(&mut bench, &ALL, 14_000));
         assert!(is_fenced_within(&mut bench, &ALL, 12_000), "c runs and gets no stream from b");

@@ -324,6 +324,6 @@ fn an_idle_leader_names_a_dead_standby_until_it_is_back() {
     bench.cut(&["c"], true, 3_000);
     bench.cut(&["c"], false, 3_000);
     let idle = "the leader has no action pending";
-    let dead = format!("s: standby c is silent or not streaming; {idle}");
+    let dead = format!("s: standby c is not reporting or not streaming; {idle}");
     assert_eq!(bench.lines, [dead, format!("s: {idle}")]);
 }

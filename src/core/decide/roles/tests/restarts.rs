@@ -65,7 +65,7 @@ fn a_standby_whose_starts_fail_holds_the_restart_up_until_it_streams() {
         bench.decide_for(&ALL, ms);
         assert!(told(&bench).is_empty(), "{:#?}", bench.lines);
     }
-    assert!(bench.lines.iter().any(|it| it.contains("needs b to stream")), "{:#?}", bench.lines);
+    assert!(bench.lines.iter().any(|it| it.contains("b must be streaming")), "{:#?}", bench.lines);
     bench.says("b", |seen| *seen = well);
     bench.decide_for(&ALL, 1_000);
     assert_eq!(told(&bench), ["b", "c"]);
@@ -89,7 +89,11 @@ fn a_standby_that_runs_and_does_not_stream_holds_the_restart_up() {
     bench.says("b", |seen| seen.receiver = None);
     bench.says("a", |seen| seen.senders.retain(|it| it.to != name("b")));
     bench.decide_for(&ALL, 25_000);
-    assert!(bench.lines.iter().any(|it| it.contains("do not stream")), "{:#?}", bench.lines);
+    assert!(
+        bench.lines.iter().any(|it| it.contains("is not streaming from the primary")),
+        "{:#?}",
+        bench.lines
+    );
     assert!(told(&bench).is_empty(), "{:#?}", bench.lines);
 }
 

@@ -137,7 +137,7 @@ fn an_allowance_covers_only_what_the_approvers_saw_and_harmless_changes_need_non
     ["ann", "cy"].into_iter().for_each(|person| bench.allow(person, command));
     let asked = bench.state.approval_requests().next().unwrap().approval.question.to_string();
     assert!(
-        asked.contains("archive_command set to 'TOKEN=${hidden} up', with a hidden part"),
+        asked.contains("archive_command set to 'TOKEN=${hidden} up' (partly redacted)"),
         "{asked}"
     );
     let other = edited(guarded(), |_, it| set(it, "archive_command", "TOKEN=evil up"));

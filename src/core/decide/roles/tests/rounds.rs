@@ -244,7 +244,7 @@ pub fn a_failure_lets_running_switchovers_end_and_begins_no_other() {
     assert_eq!(fleet.after(&["s1"]), NONE);
     assert_eq!(
         fleet.end().as_deref(),
-        Some("s0 did not move; 2 services have moved, 3 were not begun")
+        Some("s0 did not move; 2 services have moved, 3 were not started")
     );
 }
 
@@ -256,6 +256,6 @@ fn a_canary_that_fails_ends_the_round() {
     assert_eq!(fleet.begun(), NONE);
     assert_eq!(
         fleet.end().as_deref(),
-        Some("s5 did not move; 0 services have moved, 5 were not begun")
+        Some("s5 did not move; 0 services have moved, 5 were not started")
     );
 }

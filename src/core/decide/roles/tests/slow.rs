@@ -124,7 +124,7 @@ fn the_load_that_stalled_one_primary_takes_the_role_from_no_other_but_a_death_do
         bench.says("b", overloaded);
         bench.decide_for(&ALL, 20_000);
         assert!(!bench.proposals().contains(&"OpenFence".to_owned()), "{:#?}", bench.lines);
-        assert!(bench.lines.iter().any(|line| line.contains("the load follows the role")));
+        assert!(bench.lines.iter().any(|line| line.contains("the workload is the likely cause")));
         bench.says("b", |seen| seen.run = Run::Down);
         bench.decide_for(&ALL, 3 * TICK);
         assert!(bench.proposals().contains(&"OpenFence".to_owned()), "{:#?}", bench.lines);

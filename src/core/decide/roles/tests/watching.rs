@@ -49,7 +49,11 @@ fn a_fence_is_opened_only_if_somebody_could_follow() {
     alone.says("a", dead);
     alone.decide_for(&["a", "b"], 5_000);
     assert!(alone.proposals().is_empty(), "two of two must be reached");
-    assert!(alone.lines.iter().any(|line| line.contains("must be reached")), "{:?}", alone.lines);
+    assert!(
+        alone.lines.iter().any(|line| line.contains("a failover must reach")),
+        "{:?}",
+        alone.lines
+    );
     assert!(alone.lines.len() < 4, "{:#?}", alone.lines);
     alone.decide_for(&ALL, TICK);
     assert_eq!(alone.proposals(), ["OpenFence"]);

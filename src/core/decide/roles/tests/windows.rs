@@ -59,7 +59,7 @@ pub fn a_yes_in_a_freeze_opens_the_fence_and_allows_nothing_else() {
     let id = bench.asked().id;
     assert_eq!(bench.vote("bob", Say::YesUnproven), "");
     assert!(bench.role().fence.is_some() && bench.operation().approval.is_none());
-    assert!(bench.vote_on(id, "bob", Say::YesUnproven).contains("no open approval request"));
+    assert!(bench.vote_on(id, "bob", Say::YesUnproven).contains("not an open approval request"));
     bench.run(1_000);
     assert_eq!((bench.holder(), bench.operation().out), ("b", Some(OutProof::QuorumRevoked)));
 }
@@ -108,7 +108,7 @@ fn a_freeze_covers_what_matches_all_its_parts_and_a_mistyped_one_is_refused() {
     for wrong in [of(0, "shop", "z0"), of(1, "shpo", "z0"), of(1, "shop", "z9")] {
         assert!(bench.add(WindowKind::Freeze, wrong, 0, 1_000).contains("no service matches"));
     }
-    assert!(bench.add(WindowKind::Freeze, Selector::default(), 0, 0).contains("never opens"));
+    assert!(bench.add(WindowKind::Freeze, Selector::default(), 0, 0).contains("would never open"));
     for (zone, covers) in [("z1", false), ("z0", true)] {
         assert_eq!(bench.add(WindowKind::Freeze, of(1, "shop", zone), 0, 1_000), "");
         assert_eq!(bench.state.freeze_of(&service(), WallMs(bench.now)).is_some(), covers);
@@ -120,8 +120,8 @@ fn a_scheduled_switchover_begins_once_in_its_time_or_is_dropped_with_the_reason(
     type Case = (fn(&mut Bench), &'static str, &'static str);
     let cases: [Case; 4] = [
         (|_| {}, "c", "it began as operation"),
-        (|it| it.cut(&["c"], true, 0), "a", "its time has passed, and c does not report"),
-        (|it| _ = it.window(WindowKind::Freeze, 0, 60_000), "a", "(sale) holds"),
+        (|it| it.cut(&["c"], true, 0), "a", "its time has passed, and c is not reporting"),
+        (|it| _ = it.window(WindowKind::Freeze, 0, 60_000), "a", "(sale) is in force"),
         (|it| it.switchover(Some("b")), "b", "the primary is b now"),
     ];
     for (happens, holder, said) in cases {

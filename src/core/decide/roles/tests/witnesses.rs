@@ -67,7 +67,10 @@ fn the_receipt_of_a_standby_that_is_no_witness_proves_nothing() {
         limit_ms: 9_000,
     };
     let refused = refusal(bench.apply_as(&Principal::cluster(), Command::Role(service(), lapse)));
-    assert!(bench.holder() == "a" && refused.contains("receipt of a witness"), "{refused}");
+    assert!(
+        bench.holder() == "a" && refused.contains("since a witness standby confirmed"),
+        "{refused}"
+    );
 }
 
 #[test]
@@ -114,7 +117,7 @@ pub fn the_request_proves_a_hard_rpo_and_its_approval_lifts_the_block_until_the_
     let mut bench = promised("c");
     bench.cut(&["a", "b"], true, 60_000);
     assert_eq!(bench.asked().loss.ms, Some(5_000));
-    assert!(bench.asked().question.to_string().contains("a witness of its hard RPO"));
+    assert!(bench.asked().question.to_string().contains("was enforcing its hard RPO against"));
     let promises = std::mem::take(&mut bench.promises);
     assert_eq!(bench.vote("bob", Say::YesUnproven), "");
     bench.run(3_000);
@@ -193,6 +196,6 @@ fn the_request_proposes_the_witness_even_if_its_downstream_standby_has_replayed_
             bench.decide_and_apply();
         }
         assert_eq!(bench.asked().candidate.as_str(), "c");
-        assert!(bench.asked().question.to_string().contains("a witness of its hard RPO"));
+        assert!(bench.asked().question.to_string().contains("was enforcing its hard RPO against"));
     }
 }

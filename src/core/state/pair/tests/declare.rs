@@ -38,7 +38,7 @@ fn a_site_is_a_declared_active_passive_service_in_quorum_mode_with_a_hold_limit(
     };
     refused(Bench::undeclared().declare(spec.clone()), "does not exist");
     for (unfit, words) in [
-        (of_instances("asia"), "is no active-passive service"),
+        (of_instances("asia"), "is not an active-passive PostgreSQL service"),
         (with(Mode::Lease), "mode = \"quorum\""),
         (with(Mode::Quorum), "hold_limit_ms"),
     ] {
@@ -59,8 +59,11 @@ fn a_pair_takes_no_name_of_a_service_and_a_service_none_of_a_pair() {
     for taken in ["shop", "shop/emea"] {
         let mut bench = Bench::undeclared();
         done(bench.put(service(taken)));
-        refused(bench.declare(shop()), "a service has it");
-        refused(Bench::surveying().put(service(taken)), "a pair, or one of its partitions, has it");
+        refused(bench.declare(shop()), "a service already has this name");
+        refused(
+            Bench::surveying().put(service(taken)),
+            "a pair, or one of its partitions, already has this name",
+        );
     }
 }
 
@@ -69,8 +72,8 @@ fn each_partition_has_its_own_name_and_value_and_a_site_as_its_home() {
     let homeless = PartitionSpec { home: name("asia"), ..partition("apac", 3, EU) };
     for (third, words) in [
         (partition("emea", 3, EU), "declared twice"),
-        (partition("apac", 1, EU), "another partition has it"),
-        (homeless, "asia is no site"),
+        (partition("apac", 1, EU), "another partition already has this value"),
+        (homeless, "asia is not a site"),
     ] {
         let mut spec = shop();
         spec.partitions.push(third);
@@ -105,10 +108,10 @@ fn a_partition_with_an_owner_keeps_its_name_and_its_value() {
 fn a_new_partition_opens_at_its_home_but_not_during_a_hand_over_or_a_refill() {
     let mut spec = shop();
     spec.partitions.push(partition("apac", 3, US));
-    refused(Bench::shutting().declare(spec.clone()), "under way");
+    refused(Bench::shutting().declare(spec.clone()), "in progress");
     let mut bench = Bench::calm();
     done(bench.change(PairChange::Refill { site: site(EU), reason: "a test".into() }));
-    refused(bench.declare(spec.clone()), "under way");
+    refused(bench.declare(spec.clone()), "in progress");
     bench.refill(EU);
     done(bench.declare(spec.clone()));
     assert_eq!(bench.open(US), ["amer", "apac"]);
@@ -137,10 +140,10 @@ fn a_site_cannot_be_deleted_or_lose_its_hold_limit() {
 #[test]
 fn a_pair_is_deleted_only_when_one_site_has_opened_all_partitions() {
     let (mut bench, delete) = (Bench::shutting(), PairChange::Delete { expect: Expect::Any });
-    refused(bench.change(delete.clone()), "both sites own partitions");
+    refused(bench.change(delete.clone()), "both sites still own partitions");
     done(bench.report(EU, Fact::Shut));
     done(bench.report(US, Fact::Holds));
-    refused(bench.change(delete.clone()), "under way");
+    refused(bench.change(delete.clone()), "in progress");
     done(bench.report(US, Fact::Confirmed));
     done(bench.change(delete));
     assert_eq!(bench.state.site_order(&site(US)), None);

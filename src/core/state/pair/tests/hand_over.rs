@@ -106,7 +106,7 @@ fn the_owner_opens_again_under_a_new_epoch_when_a_hand_over_is_refused() {
     done(bench.report(EU, Fact::Refused("a prepared transaction".into())));
     is_given_up(&bench, "a prepared transaction");
     assert!(bench.pair().grants["emea"].epoch > barrier);
-    refused(bench.ask_to_move("emea", US), "has not opened its gate yet");
+    refused(bench.ask_to_move("emea", US), "is not accepting writes for it yet");
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn a_broken_stream_ends_the_hand_over_and_orders_a_refill_of_the_foreign_partiti
         let mut bench = Bench::shutting();
         done(bench.report(US, Fact::Broken { why: "no slot".into(), both }));
         is_given_up(&bench, "must be refilled");
-        refused(bench.ask_to_move("emea", US), "is not filled yet");
+        refused(bench.ask_to_move("emea", US), "has not finished loading the other site's data");
         assert_eq!(bench.refill(US), Some(vec![1]));
         assert_eq!(matches!(bench.order(EU).hearing, Hearing::Refill { .. }), both);
     }

@@ -33,7 +33,7 @@ fn no_gate_opens_and_no_site_is_heard_before_both_sites_have_reported() {
     for side in Side::BOTH {
         assert!(bench.open(side).is_empty() && bench.order(side).hearing == Hearing::Nothing);
     }
-    refused(bench.ask_to_move("emea", US), "have not reported");
+    refused(bench.ask_to_move("emea", US), "have not yet reported");
 }
 
 #[test]

@@ -114,7 +114,7 @@ fn people_are_not_asked_unless_the_other_site_is_whole_and_has_a_primary() {
     refused(bench.ask(), "us has no primary");
     let mut bench = Bench::surveying();
     done(bench.report(US, Fact::Surveyed(Survey::default())));
-    refused(bench.ask(), "us has no whole copy");
+    refused(bench.ask(), "us does not have a complete copy");
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn a_renewal_outdates_the_question_and_the_leader_withdraws_it() {
 fn a_larger_bound_outdates_the_question_and_a_smaller_one_does_not() {
     let mut bench = Bench::calm().asked();
     bench.stalls(Some(Beat { at: HolderInstant(500_000), ..BEAT }));
-    refused(bench.vote("ann", Say::Yes), "above what was shown");
+    refused(bench.vote("ann", Say::Yes), "larger than the approval request showed");
     bench.stalls(Some(Beat { at: HolderInstant(700_000), ..BEAT }));
     done(bench.vote("ann", Say::Yes));
 }
@@ -162,14 +162,14 @@ fn the_yes_ends_an_open_hand_over_and_waits_for_a_switchover() {
     let mut bench = Bench::calm();
     done(bench.ask());
     bench.open_fence(EU, FenceKind::Switchover { to: None });
-    refused(bench.vote("ann", Say::Yes), "a switchover of eu is under way");
+    refused(bench.vote("ann", Say::Yes), "a switchover of eu is in progress");
 }
 
 #[test]
 fn two_approvers_are_two_people_and_neither_is_the_one_who_asked() {
     let mut bench = with_two_approvers();
     done(bench.ask());
-    refused(bench.vote("ann", Say::Yes), "cannot approve it too");
+    refused(bench.vote("ann", Say::Yes), "cannot also approve it");
     done(bench.vote("bob", Say::Yes));
     unchanged(bench.vote("bob", Say::Yes));
     assert_eq!((bench.takeover().stage, bench.role(EU).fence), (TakeoverStage::Asked, None));
@@ -181,7 +181,7 @@ fn two_approvers_are_two_people_and_neither_is_the_one_who_asked() {
 fn a_denial_is_final_and_only_people_ask_again() {
     let mut bench = Bench::calm().asked();
     done(bench.vote("ann", Say::No));
-    refused(bench.vote("bob", Say::Yes), "denied it already");
+    refused(bench.vote("bob", Say::Yes), "has already denied this request");
     assert_eq!(bench.lead_after(600_000), 0);
     done(bench.ask());
     done(bench.vote("bob", Say::Yes));
@@ -194,14 +194,17 @@ fn a_yes_that_is_withdrawn_before_the_proof_gives_the_site_its_partitions_back()
     done(bench.vote("ann", Say::Withdraw));
     assert_eq!((bench.open(EU), bench.order(EU).task), (vec!["emea".into()], Task::Confirm));
     assert!(bench.order(EU).epoch > closed);
-    refused(taken().vote("ann", Say::Withdraw), "the takeover has begun");
+    refused(taken().vote("ann", Say::Withdraw), "the takeover has already started");
 }
 
 #[test]
 fn nothing_is_taken_over_before_the_proof_and_the_lost_site_is_heard_until_then() {
     let mut bench = fenced();
     let confirm = PairChange::ConfirmOut { question: bench.takeover().asked.id };
-    refused(bench.change_as(&Principal::cluster(), confirm), "has not said that it stopped");
+    refused(
+        bench.change_as(&Principal::cluster(), confirm),
+        "has not confirmed that it has stopped",
+    );
     unchanged(bench.pledge());
     assert_eq!((bench.lead_after(60_000), bench.owner("emea")), (0, EU));
     assert!(matches!(bench.order(US).hearing, Hearing::From(_)));
@@ -282,7 +285,7 @@ fn a_lost_site_exports_and_is_refilled_before_a_partition_comes_home() {
     let export = Export { transaction_count: 2, row_count: 3, file: "lost.jsonl".into() };
     done(bench.report(EU, Fact::Exported(export.clone())));
     assert_eq!(bench.takeover().stage, TakeoverStage::Returned(Some(export)));
-    refused(bench.ask_to_move("emea", EU), "eu is not filled yet");
+    refused(bench.ask_to_move("emea", EU), "eu has not finished loading the other site's data");
     assert_eq!((bench.refill(US), bench.refill(EU)), (Some(Vec::new()), None));
     done(bench.report(US, Fact::Confirmed));
     Side::BOTH.into_iter().for_each(|side| bench.flows(side));
@@ -292,9 +295,9 @@ fn a_lost_site_exports_and_is_refilled_before_a_partition_comes_home() {
 #[test]
 fn operators_can_refill_a_lost_site_without_an_export_once_it_is_taken_over() {
     let refill = |side| PairChange::Refill { site: site(side), reason: "no slot".into() };
-    refused(fenced().change(refill(EU)), "a takeover is under way");
+    refused(fenced().change(refill(EU)), "a takeover is in progress");
     let mut bench = taken();
-    refused(bench.change(refill(US)), "a takeover is under way");
+    refused(bench.change(refill(US)), "a takeover is in progress");
     done(bench.change(refill(EU)));
     assert_eq!(bench.takeover().stage, TakeoverStage::Returned(None));
 }
@@ -305,7 +308,10 @@ fn a_lost_site_that_never_returns_is_deleted_together_with_its_pair() {
     refused(fenced().apply(delete.clone()), "it is a site of shop");
     let mut bench = taken();
     done(bench.report(US, Fact::Confirmed));
-    refused(bench.change(PairChange::Delete { expect: Expect::Any }), "eu has no copy");
+    refused(
+        bench.change(PairChange::Delete { expect: Expect::Any }),
+        "eu does not have a complete copy",
+    );
     done(bench.apply(delete));
     assert!(bench.state.pairs().is_empty());
 }

@@ -114,7 +114,9 @@ pub fn a_server_with_more_data_replaces_an_open_a_denied_and_a_granted_request()
         rig.run(1_000);
         assert_eq!((rig.writer(), rig.proposed()), (None, "c"), "{:#?}", rig.bench.lines);
         assert!(rig.bench.terms().votes.is_empty() && rig.bench.asked().answer.is_none());
-        assert!(rig.bench.vote_on(first, "dan", Say::Yes).contains("the candidate is c now"));
+        assert!(
+            rig.bench.vote_on(first, "dan", Say::Yes).contains("the standby to promote is now c")
+        );
     }
 }
 
@@ -154,7 +156,7 @@ pub fn a_request_is_replaced_and_says_so_when_its_candidate_restarts_empty() {
     rig.hosts[1].snapshot = Default::default();
     rig.crash(1);
     rig.run(2_000);
-    assert!(rig.bench.asked().question.to_string().contains("b is empty"));
+    assert!(rig.bench.asked().question.to_string().contains("b has no data"));
 }
 
 #[test]
@@ -188,7 +190,7 @@ fn a_primary_without_a_position_outranks_only_a_standby_that_is_beyond_the_loss_
 fn an_operator_chooses_another_candidate_or_repeats_a_denied_request() {
     let mut rig = Rig::stale_one_returns(|_| {}, Disk::AppendOnly);
     [0, 2].into_iter().for_each(|at| rig.power_on(at, 2_000));
-    assert!(rig.fail_over(None).contains("under way"));
+    assert!(rig.fail_over(None).contains("in progress"));
     assert_eq!(rig.bench.vote("cy", Say::No), "");
     for (to, proposed) in [(None, "a"), (Some("c"), "c"), (Some("a"), "a")] {
         assert_eq!(rig.fail_over(to), "");
