@@ -1,6 +1,7 @@
-//! The published pages. Their tables are made from `jepsen/results`, and have no figure from elsewhere.
+//! The published results. Their tables are generated from the files in `jepsen/results`, and contain
+//! no figure from anywhere else.
 //!
-//! A table stands between a line `<!-- results: NAME -->` and a line `<!-- end -->`.
+//! Each table is between a line `<!-- results: NAME -->` and a line `<!-- end -->`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,8 +10,8 @@ use crate::records::FileError;
 use crate::results::Results;
 use crate::{life, tables};
 
-/// The pages with tables, from the root of the repository: the summary, and the single runs.
-pub const PAGES: [&str; 2] = ["docs/correctness.md", "jepsen/results/README.md"];
+/// The pages that contain generated tables, relative to the root of the repository.
+pub const PAGES: [&str; 1] = ["jepsen/results/README.md"];
 const BEGIN: &str = "<!-- results: ";
 const END: &str = "<!-- end -->";
 
@@ -38,7 +39,7 @@ fn block_of(line: &str) -> Option<&str> {
     line.strip_prefix(BEGIN)?.strip_suffix(" -->")
 }
 
-/// `page` with each of its tables made anew.
+/// Returns `page` with all of its tables regenerated.
 ///
 /// # Errors
 /// A file of `results` cannot be read.
