@@ -10,6 +10,7 @@ mod commands;
 mod config;
 mod imports;
 mod manifests;
+mod manual;
 mod metrics;
 mod reasons;
 mod runbooks;

@@ -1,7 +1,9 @@
 //! Each message that the runbooks quote exists in the product, so that a search for a log line
-//! finds its entry. The quotes are the code spans in the first column of the tables.
+//! finds its entry. The quotes are the code spans in the lines that start with `**Message`.
 
 use std::fs;
+
+const PAGES: [&str; 2] = ["docs/runbooks.md", "docs/runbooks-coordinators.md"];
 
 /// Quotes that no source has: an error of the operating system, and column titles with a value.
 const NOT_MESSAGES: [&str; 3] = ["Too many open files", "ARMED weak", "SYNC 1 of pg2, pg3"];
@@ -39,10 +41,11 @@ fn fixed_parts(quote: &str) -> Vec<String> {
 
 #[test]
 fn every_message_that_the_runbooks_quote_exists() {
-    let page = fs::read_to_string(super::root().join("docs/runbooks.md")).expect("the runbooks");
-    let cells = page.lines().filter_map(|line| line.strip_prefix('|')?.split('|').next());
-    let quotes: Vec<_> = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
-    assert!(!quotes.is_empty(), "the tables of the runbooks have no quotes");
+    let read = |name| fs::read_to_string(super::root().join(name)).expect("the runbooks");
+    let pages = PAGES.map(read).concat();
+    let lines = pages.lines().filter(|line| line.starts_with("**Message"));
+    let quotes: Vec<_> = lines.flat_map(|line| line.split('`').skip(1).step_by(2)).collect();
+    assert!(!quotes.is_empty(), "the runbooks quote no message");
     let product = product_text();
     let found: Vec<_> = quotes
         .into_iter()
@@ -50,5 +53,5 @@ fn every_message_that_the_runbooks_quote_exists() {
         .filter(|quote| fixed_parts(quote).iter().any(|part| !product.contains(part)))
         .map(str::to_owned)
         .collect();
-    super::report("quotes of docs/runbooks.md that the product never prints", &found);
+    super::report("quotes of the runbooks that the product never prints", &found);
 }

@@ -10,7 +10,6 @@ mod clones;
 mod conformance;
 mod equal;
 mod evidence;
-mod guides;
 mod harmless;
 mod histories;
 mod ledger;

@@ -8,7 +8,6 @@
 mod cost;
 mod definitions;
 mod failovers;
-mod guide;
 mod hand_overs;
 mod losses;
 mod migrations;
