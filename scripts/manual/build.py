@@ -104,7 +104,7 @@ def to_root(page: Path) -> str:
 
 def shortcuts(page: Path) -> str:
     up = to_root(page)
-    return f'<a href="{up}docs/README.html">Contents</a> <a href="{up}docs/internals/glossary.html">Glossary</a>'
+    return f'<a href="{up}docs/README.html">Contents</a> <a href="{up}docs/glossary.html">Glossary</a>'
 
 
 def finish(page: Path, site: Path) -> None:
