@@ -131,7 +131,7 @@ pub enum Verb {
     Check { run: PathBuf },
     /// Write the histories of a run as EDN, for Elle, Knossos and Jepsen
     Export { run: PathBuf },
-    /// Write the tables of docs/correctness.md and jepsen/results/README.md from the results
+    /// Write the tables of jepsen/results/README.md from the results
     Evidence,
     /// Do faults to a lab of `regent lab up --network`, and print their evidence
     Fault {

@@ -60,7 +60,7 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
     PolicyKey { name: "on_coordinator_loss", kind: Word(|it| &mut it.on_coordinator_loss),
         comment: "without coordinators, hold: keep running while standbys acknowledge | stop: stop",
         meaning: "what happens when the primary cannot reach any coordinator. `\"hold\"`: the primary \
-            [keeps running while its standbys acknowledge](concepts.md#when-the-nodes-are-away). \
+            [keeps running while its standbys acknowledge](coordinator-outage.md#what-happens-when-the-coordinators-are-down). \
             `\"stop\"`: the primary stops when its lease expires", ..KEY },
     PolicyKey { name: "max_failover_scope", kind: Word(|it| &mut it.max_failover_scope),
         guard: IfWeaker(11, |was, now| now.max_failover_scope > was.max_failover_scope),
@@ -70,7 +70,7 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
     PolicyKey { name: "ask_before_failover", kind: Word(|it| it.ask_before_failover.get_or_insert_default()),
         level: RECOVERY_LEVEL, guard: IfWeaker(14, |was, now| now.asks_before() < was.asks_before()),
         comment: "never | leaves_region | leaves_zone | always: which failovers wait for approval",
-        meaning: "which automatic failovers [wait for approval](concepts.md#ask-before-a-failover) \
+        meaning: "which automatic failovers [wait for approval](approvals.md#require-approval-before-a-failover) \
             even when Regent can prove that they are safe", ..KEY },
     PolicyKey { name: "relays", kind: Flag(|it| it.relays.get_or_insert_default()), level: RELAYS_LEVEL,
         comment: "true: in every other region, one standby relays the WAL to the others",
@@ -135,7 +135,7 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
         default: "none", allowed: "up to 64 names",
         comment: "labels with which a change freeze or a maintenance window selects services",
         meaning: "labels with which [change freezes and maintenance \
-            windows](drills.md#freeze-automatic-changes) select the service", ..KEY },
+            windows](planned-work.md#freeze-automatic-changes) select the service", ..KEY },
     PolicyKey { name: "read_weights", kind: Weights, level: REGIONS_LEVEL, example: "{}", default: "100 each",
         allowed: "`{ pg2 = 90, pg3 = 10 }`, 0 to 100",
         comment: "read traffic weights, 0 to 100, such as { pg2 = 90, pg3 = 10 }. Default: 100",
@@ -175,7 +175,7 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
             approval replace a missing proof", ..KEY },
     PolicyKey { name: "approvals", kind: Table,
         comment: "who may approve a larger loss",
-        meaning: "[who may approve a data loss](concepts.md#loss-and-approvals)", ..KEY },
+        meaning: "[who may approve a data loss](approvals.md#decide-an-approval-request)", ..KEY },
     PolicyKey { name: "approvals.needed", kind: Small(|it| &mut it.approvals.needed), level: REGIONS_LEVEL,
         guard: IfWeaker(3, |was, now| now.approvals.needed < was.approvals.needed),
         allowed: "1 to the number of approvers",
@@ -204,7 +204,7 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
         }),
         example: "true",
         comment: "true: only `approve --unproven-fence` promotes while the old primary may still run",
-        meaning: "only `regent approve --unproven-fence` [waives the proof](concepts.md#loss-and-approvals) \
+        meaning: "only `regent approve --unproven-fence` [waives the proof](approvals.md#decide-an-approval-request) \
             that the old primary has stopped. Recommended: without it, a plain `approve` can cause split \
             brain", ..KEY },
     PolicyKey { name: "await_routers", kind: Table,

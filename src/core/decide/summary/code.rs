@@ -197,3 +197,7 @@ impl Code {
         )
     }
 }
+
+#[cfg(test)]
+#[path = "code_tests.rs"]
+mod tests;

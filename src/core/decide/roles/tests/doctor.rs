@@ -23,6 +23,7 @@ use crate::state::windows::WindowKind;
 use crate::time::WallMs;
 
 const MANUAL: &str = include_str!("../../../../../docs/doctor.md");
+const PROBLEMS: &str = include_str!("../../../../../docs/problems.md");
 /// A service in one region that was never drilled, and has the default policy, has these.
 const USUAL: [&str; 4] = [
     "note drill_old",
@@ -46,7 +47,8 @@ struct Clinic {
 /// Severity and code, which the manual must list together.
 fn label(finding: &Finding) -> String {
     let (code, severity) = finding.class();
-    let row = MANUAL.lines().find(|line| line.starts_with(&format!("| `{code}` |")));
+    let mut rows = MANUAL.lines().chain(PROBLEMS.lines());
+    let row = rows.find(|line| line.starts_with(&format!("| `{code}` |")));
     assert!(row.is_some_and(|row| row.contains(severity.as_str())), "{code} is not in the manual");
     let advice = finding.advice("s");
     assert!(!advice.what.is_empty() && !advice.fix.is_empty());

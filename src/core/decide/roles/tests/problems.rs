@@ -25,8 +25,6 @@ use crate::state::windows::WindowKind;
 use crate::state::{State, version};
 use crate::time::WallMs;
 
-const MANUAL: &str = include_str!("../../../../../docs/problems.md");
-const RUNBOOKS: &str = include_str!("../../../../../docs/runbooks.md");
 const MIB: u64 = 1 << 20;
 
 fn listed(summary: &ServiceSummary) -> Vec<String> {
@@ -50,28 +48,6 @@ fn next_failover(bench: &Bench) -> String {
     let (Bench { state, facts, now, .. }, skew) = (bench, SkewVerdict::Agrees);
     let view = View { state, facts, term: Some(1), skew, now: at(*now), wall: WallMs(*now) };
     NextFailover::of(&view, &service(), &[], None).unwrap().what.to_string()
-}
-
-#[test]
-fn each_code_has_its_severity_and_its_alert_in_the_manual() {
-    for code in Code::all() {
-        let (word, alert) = (code.as_str(), code.alert().map_or("none", |it| it.as_str()));
-        assert_eq!(code.alert().is_none(), code.severity() == Severity::Ok, "{word}");
-        let is_usual = matches!(code, Code::Condition(_))
-            && alert == "degraded"
-            && code.severity() == Severity::Warning;
-        let row = MANUAL
-            .lines()
-            .find(|it| it.split('|').nth(1).is_some_and(|it| it.contains(&format!("`{word}`"))));
-        let cells = format!("| {} | {alert} |", code.severity());
-        assert!(
-            is_usual || row.is_some_and(|it| it.replace('`', "").contains(&cells)),
-            "{word}: {cells}"
-        );
-        let has_runbook =
-            matches!(code, Code::Condition(_)) && RUNBOOKS.contains(&format!("`{word}`"));
-        assert!(has_runbook || row.is_some(), "{word} has no runbook");
-    }
 }
 
 #[test]

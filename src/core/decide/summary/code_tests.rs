@@ -1,0 +1,46 @@
+//! Generates the table of problem codes in docs/problems.md. `UPDATE=1` rewrites it.
+//!
+//! The rows, their order, the severities and the alerts come from [`Code`]. The meaning and the advice are
+//! written on the page, and are kept.
+
+use super::{Code, Severity};
+
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/problems.md");
+const BEGIN: &str = "<!-- begin codes -->\n";
+const END: &str = "<!-- end codes -->\n";
+const HEADER: &str = "| Code | Severity | Alert | Meaning | What to do |\n|---|---|---|---|---|\n";
+
+/// The last two cells of a code's row in the existing table.
+fn description(table: &str, code: Code) -> Option<&str> {
+    let row = table.lines().find(|line| line.starts_with(&format!("| `{}` |", code.as_str())))?;
+    row.splitn(4, " | ").nth(3)
+}
+
+fn row(table: &str, code: Code) -> String {
+    let (word, severity) = (code.as_str(), code.severity());
+    let alert = code.alert().map_or("none".to_owned(), |alert| format!("`{}`", alert.as_str()));
+    let description = description(table, code)
+        .unwrap_or_else(|| panic!("add a row for `{word}` to docs/problems.md"));
+    format!("| `{word}` | {severity} | {alert} | {description}\n")
+}
+
+#[test]
+fn the_manual_lists_each_code_with_its_severity_and_its_alert() {
+    let page = std::fs::read_to_string(PAGE).unwrap();
+    let (before, rest) = page.split_once(BEGIN).unwrap();
+    let (table, after) = rest.split_once(END).unwrap();
+    let rows: String = Code::all().map(|code| row(table, code)).collect();
+    let generated = format!("{before}{BEGIN}\n{HEADER}{rows}\n{END}{after}");
+    if std::env::var_os("UPDATE").is_some() {
+        std::fs::write(PAGE, generated).unwrap();
+    } else {
+        assert!(generated == page, "the table of docs/problems.md is outdated; run `make fix`");
+    }
+}
+
+#[test]
+fn only_a_remark_has_no_alert() {
+    for code in Code::all() {
+        assert_eq!(code.alert().is_none(), code.severity() == Severity::Ok, "{}", code.as_str());
+    }
+}
