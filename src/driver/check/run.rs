@@ -45,20 +45,20 @@ macro_rules! checks {
 }
 
 const CHECKS: &[(Check, Step)] = checks! {
-    hello: "the driver greets, and sees that no server runs",
+    hello: "the driver answers hello, and reports that no server is running",
     closed_start: "a new server is empty, has no upstream, and refuses clients",
     read_only_start: "a new server refuses writes, even when it admits clients",
     promote: "a promotion leaves the server closed, and can be repeated",
-    moving_end: "each write and each mark moves the end, also without standbys",
+    moving_end: "every write and every sync advances the end, even without standbys",
     follow: "an empty standby gets all data, streams, and refuses writes",
     takeover: "a new driver process and a repeated follow change nothing",
-    frozen_server: "the driver answers in time while a server is frozen",
+    frozen_server: "the driver answers in time while a server is suspended",
     detach: "a detached standby receives nothing, and its position matches its data",
     switchover: "closing ends client sessions and keeps streams, and no write is lost",
     crash: "a killed primary restarts closed and read-only, without a false position",
-    at_least: "a server refuses a promotion to a position that it lacks",
-    new_history: "a promotion begins a new history at or after the old end",
-    discard: "a standby beyond the fork loses its extra writes, and streams",
+    at_least: "a server refuses a promotion if it does not have the required position",
+    new_history: "a promotion starts a new history at or after the old end",
+    discard: "a standby beyond the fork point loses its extra writes, and streams",
     shutdown: "SIGTERM stops a primary, and it restarts closed and read-only",
     failover: "a standby follows the next primary without discard",
 };
