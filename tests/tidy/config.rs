@@ -6,7 +6,7 @@ use std::fs;
 /// For each kind of file: the sources that read it, the heading of its part of the reference, and the
 /// fewest keys that it can have. With fewer keys the search does not fit the sources any more.
 const FILES: &[(&str, &str, usize)] = &[
-    ("src/node/config/", "The node's file", 40),
+    ("src/node/config/", "The coordinator's file", 40),
     ("src/agent/config.rs", "The agent's file", 25),
     ("src/verbs/declare/", "The service's declaration", 25),
     ("src/cli-base/config.rs", "The client's file", 5),
