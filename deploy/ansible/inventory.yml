@@ -1,4 +1,5 @@
-# Three hosts, each with a node and an instance. A host may also be in one group alone.
+# Three hosts, each with a coordinator (regent_nodes) and a database instance (regent_databases).
+# A host can also be in only one of the two groups.
 regent_nodes:
   hosts:
     db1: { regent_ip: 10.0.0.1, regent_place: eu/a }
@@ -11,7 +12,7 @@ regent_databases:
     db3:
 all:
   vars:
-    # Or another user, with ansible_become: true.
+    # To connect as another user, also set ansible_become: true.
     ansible_user: root
     regent_trust_domain: example.org
     regent_service: orders

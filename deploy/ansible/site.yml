@@ -1,5 +1,5 @@
 - name: Install or upgrade Regent
   hosts: regent_nodes:regent_databases
-  # The next host must not be touched while one is not back.
+  # Stop at the first failure, so that no other host is restarted while one is still down.
   any_errors_fatal: true
   roles: [regent]

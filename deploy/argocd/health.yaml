@@ -1,4 +1,5 @@
-# Health checks of the operator's resources, as a patch for Argo CD's ConfigMap argocd-cm. See docs/kubernetes.md.
+# Health checks for Postgres and Coordinator resources, as a patch for Argo CD's ConfigMap argocd-cm.
+# See docs/kubernetes.md.
 data:
   resource.customizations.health.regent.example.org_Postgres: &check |
     local status = obj.status or {}
@@ -10,19 +11,19 @@ data:
       conditions[condition.type] = condition
     end
 
-    -- A single instance has no standby by choice.
+    -- With a single instance, the missing standby is intended.
     if obj.spec.instances == 1 then
       conditions.Protected = { status = "True" }
     end
 
-    -- A service that follows or is stopped takes no writes by design.
+    -- A service that follows an external primary, or is stopped, is not expected to accept writes.
     local ready = conditions.Ready or {}
     if ready.reason == "Following" or ready.reason == "Stopped" then
       conditions.Ready = { status = "True", message = ready.message }
       conditions.Protected, conditions.BackedUp = nil, nil
     end
 
-    -- The first row that matches decides: condition, its status, health.
+    -- Each row is a condition, its status and the resulting health. The first matching row applies.
     local rows = {
       { "Stalled", "True", "Degraded" },
       { "ApprovalNeeded", "True", "Degraded" },

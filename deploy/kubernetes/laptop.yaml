@@ -1,4 +1,5 @@
-# A database for a cluster of one worker, such as kind or minikube. It does not survive the loss of that worker.
+# A database for a Kubernetes cluster with one worker, such as kind or minikube. It does not survive the loss of
+# that worker.
 apiVersion: regent.example.org/v1alpha1
 kind: Coordinator
 metadata:

@@ -1,5 +1,5 @@
-# Admits only the flows that Regent needs into the pods of one namespace. It limits no outgoing flow.
-# Adapt the selectors of the operator, your applications and your Prometheus.
+# Allows only the required incoming traffic to Regent's pods in one namespace. Outgoing traffic is not restricted.
+# Adapt the selectors for the operator, your applications and your Prometheus.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -9,10 +9,11 @@ spec:
     matchLabels: { app.kubernetes.io/managed-by: regent-operator }
   policyTypes: [Ingress]
   ingress:
-    # To the nodes; replication, poolers and drills; the copy of a restore or an upgrade.
+    # Between Regent's pods: 7400 for the coordinators, 5432 for replication, poolers and drills, and 5532 for
+    # cloning during a restore or an upgrade.
     - from: [{ podSelector: *regent }]
       ports: [{ port: 7400 }, { port: 5432 }, { port: 5532 }]
-    # The operator asks the nodes, reads metrics, and tries the application's login.
+    # The operator queries the coordinators, reads metrics, and tests the application's login.
     - from: [{ namespaceSelector: { matchLabels: { kubernetes.io/metadata.name: regent-system } } }]
       ports: [{ port: 7400 }, { port: 7402 }, { port: 8008 }, { port: 5432 }]
     # Your applications.

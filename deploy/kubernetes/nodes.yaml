@@ -1,11 +1,11 @@
-# Three nodes of Regent. See deploy/README.md.
+# Three Regent coordinators, without the operator. See deploy/README.md.
 apiVersion: v1
 kind: Service
 metadata:
   name: regent
 spec:
   clusterIP: None
-  # A node is ready only when it has found the others.
+  # A coordinator becomes ready only after it has reached the others, so their names must resolve before then.
   publishNotReadyAddresses: true
   selector: { app.kubernetes.io/name: regent }
   ports:
@@ -78,9 +78,9 @@ metadata:
   name: regent
 spec:
   serviceName: regent
-  # Do not scale it: `regent members` changes the members.
+  # Do not scale this StatefulSet. Use `regent members` to add or remove coordinators.
   replicas: 3
-  # The first node is not ready before the second one runs.
+  # Start the pods together, because the first coordinator cannot become ready until the second one is running.
   podManagementPolicy: Parallel
   minReadySeconds: 10
   selector:
@@ -115,14 +115,14 @@ spec:
           ports:
             - { name: grpc, containerPort: 7400 }
             - { name: https, containerPort: 7401 }
-          # No limit of processor time: a throttled node misses heartbeats.
+          # There is no CPU limit, because a throttled coordinator misses heartbeats.
           resources:
             requests: { cpu: 500m, memory: 512Mi }
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
-          # The port needs a client certificate, which httpGet cannot show.
+          # The probes use curl because the port requires a client certificate, which httpGet cannot present.
           startupProbe:
             exec:
               command:
@@ -156,7 +156,7 @@ spec:
         - name: config
           configMap: { name: regent }
         - name: tls
-          # 288 is the mode 440.
+          # 288 is mode 0440 in decimal.
           secret: { secretName: regent-tls, defaultMode: 288 }
   volumeClaimTemplates:
     - metadata:

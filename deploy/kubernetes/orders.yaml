@@ -1,4 +1,4 @@
-# Three nodes of Regent and a database of three instances. It needs the operator: see docs/kubernetes.md.
+# Three coordinators and a database with three instances. This requires the operator: see docs/kubernetes.md.
 apiVersion: regent.example.org/v1alpha1
 kind: Coordinator
 metadata:

@@ -25,7 +25,7 @@ import (
 	pb "regent/v1"
 )
 
-// now is a clock that nobody sets, and that goes on while the machine sleeps. Go's own clock does not.
+// now is a monotonic clock that keeps running while the machine is suspended, unlike Go's own clock.
 func now() time.Duration {
 	var time unix.Timespec
 	if err := unix.ClockGettime(unix.CLOCK_BOOTTIME, &time); err != nil {
@@ -48,9 +48,9 @@ type Session struct {
 	length time.Duration
 
 	mutex      sync.Mutex
-	at         int           // The node that is asked.
-	granted    uint64        // The newest grant that this session heard of.
-	confirmed  uint64        // The newest grant that an acknowledged renewal has named.
+	at         int           // The coordinator in use.
+	granted    uint64        // The newest grant that this session knows of.
+	confirmed  uint64        // The newest grant that an acknowledged renewal has confirmed.
 	validUntil time.Duration // On the clock of now.
 	over       bool
 }
@@ -67,8 +67,8 @@ func (s *Session) nextNode() {
 	s.at++
 }
 
-// write asks one node after the other until one answers. Each write has a new serial. However often it is sent,
-// it happens once.
+// write tries the coordinators in turn until one responds. Every write has a new serial number, so it is applied
+// only once, however often it is sent.
 func (s *Session) write(call func(context.Context, pb.ElectionServiceClient, *pb.RequestId) error) error {
 	s.serial++
 	request := &pb.RequestId{Client: s.lane, Serial: s.serial}
@@ -76,7 +76,7 @@ func (s *Session) write(call func(context.Context, pb.ElectionServiceClient, *pb
 		ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
 		err := call(ctx, s.node(), request)
 		cancel()
-		// The request may have been done, or not.
+		// The request may or may not have been applied.
 		code := status.Code(err)
 		if code != codes.Unavailable && code != codes.DeadlineExceeded || now() > giveUp {
 			return err
@@ -85,7 +85,7 @@ func (s *Session) write(call func(context.Context, pb.ElectionServiceClient, *pb
 	}
 }
 
-// Open opens a session at one of the nodes.
+// Open opens a session at one of the coordinators.
 func Open(nodes []pb.ElectionServiceClient, ttl time.Duration) (*Session, error) {
 	s := &Session{nodes: nodes, lane: random(), nonce: random()}
 	err := s.write(func(ctx context.Context, node pb.ElectionServiceClient, request *pb.RequestId) (err error) {
@@ -97,7 +97,7 @@ func Open(nodes []pb.ElectionServiceClient, ttl time.Duration) (*Session, error)
 	if err != nil {
 		return nil, err
 	}
-	// The holder stops before any node may give the lease to another client.
+	// The holder stops before any coordinator may give the lease to another client.
 	granted := milliseconds(s.opened.TtlMs)
 	drift := granted * time.Duration(s.opened.RhoPpm) / 1_000_000
 	s.length = granted - drift - milliseconds(s.opened.FenceBudgetMs)
@@ -105,7 +105,7 @@ func Open(nodes []pb.ElectionServiceClient, ttl time.Duration) (*Session, error)
 	return s, nil
 }
 
-// renew sends one renewal. A lost answer counts as RESEND.
+// renew sends one renewal. A lost response is treated as RESEND.
 func (s *Session) renew(renewal *pb.Renewal) *pb.Renewed {
 	ctx, cancel := context.WithTimeout(context.Background(), s.length/8)
 	defer cancel()
@@ -130,7 +130,7 @@ func (s *Session) keepAlive() {
 		if over {
 			return
 		}
-		sent := now() // The lease counts from before the first byte leaves.
+		sent := now() // The lease is measured from before the request is sent.
 		renewed := s.renew(&pb.Renewal{
 			Session: s.opened.Session, Nonce: s.nonce, Number: number, Acked: acked, KnownGrant: named,
 		})
@@ -151,7 +151,7 @@ func (s *Session) keepAlive() {
 			s.nextNode()
 			pause = 50 * time.Millisecond
 		}
-		// A new grant is confirmed at once.
+		// Confirm a new grant immediately.
 		s.waitFor(pause, func() bool { return s.over || s.granted > named })
 	}
 }
@@ -187,7 +187,7 @@ func (s *Session) Campaign(election string, value []byte) (*pb.Epoch, error) {
 		if err != nil {
 			return nil, err
 		}
-		revision := answer.GetEpoch().GetRevision() // In the queue there is no epoch: 0.
+		revision := answer.GetEpoch().GetRevision() // 0 while the session waits in the queue.
 		if revision > 0 && revision <= confirmed {
 			return answer.Epoch, nil
 		}
@@ -198,14 +198,14 @@ func (s *Session) Campaign(election string, value []byte) (*pb.Epoch, error) {
 	}
 }
 
-// Holds tells whether this program may act under the epoch. Ask before each act.
+// Holds tells whether this program may act under the epoch. Call it before every action.
 func (s *Session) Holds(epoch *pb.Epoch) bool {
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
 	return !s.over && now() < s.validUntil && epoch.Revision <= s.confirmed
 }
 
-// Resign gives up the lead. Stop acting before.
+// Resign gives up the leadership. Stop acting as the leader before you call it.
 func (s *Session) Resign(election string, epoch *pb.Epoch) error {
 	return s.write(func(ctx context.Context, node pb.ElectionServiceClient, request *pb.RequestId) error {
 		_, err := node.Resign(ctx, &pb.ResignRequest{
@@ -290,7 +290,7 @@ func run(election, ca, cert, key string, addresses []string) error {
 		if !session.Holds(epoch) {
 			return errors.New("the lease is over: another client may lead now")
 		}
-		// Send the epoch along with each write. The receiver refuses an epoch below its highest.
+		// Send the epoch with every write. The receiver refuses an epoch lower than the highest it has seen.
 		fmt.Printf("step %d under epoch %d.%d\n", step, epoch.Incarnation, epoch.Revision)
 		time.Sleep(500 * time.Millisecond)
 	}

@@ -8,12 +8,12 @@ const fs = require('fs');
 const grpc = require('@grpc/grpc-js');
 const loader = require('@grpc/proto-loader');
 
-// The request may have been done, or not. With the same request id it can be sent again.
+// The request may or may not have been applied. It is safe to resend it with the same request ID.
 const AGAIN = [grpc.status.UNAVAILABLE, grpc.status.DEADLINE_EXCEEDED];
 // The steps of the clock below, in seconds.
 const STEP = 0.01;
 
-// Seconds since the machine started. Node's own clocks stand still while the machine sleeps.
+// Seconds since the machine started. The clocks of Node.js stop while the machine is suspended.
 const now = () => parseFloat(fs.readFileSync('/proc/uptime', 'latin1'));
 const sleep = (ms) => new Promise((done) => setTimeout(done, ms));
 const random = () => (crypto.randomBytes(8).readBigUInt64BE() | 1n).toString();
@@ -24,7 +24,7 @@ async function waitFor(isTrue, ms) {
   for (let waited = 0; waited < ms && !isTrue(); waited += 10) await sleep(10);
 }
 
-// The nodes. Each of them takes every call of this program.
+// The coordinators. Any of them accepts every call that this program makes.
 class Cluster {
   constructor(protoDir, addresses, credentials) {
     const definition = loader.loadSync('regent/v1/election.proto', {
@@ -38,7 +38,7 @@ class Cluster {
     this.stubs.push(this.stubs.shift());
   }
 
-  // Asks one node after the other until one answers.
+  // Tries the coordinators in turn until one responds.
   async call(method, request, patienceMs = 15_000) {
     const giveUp = now() + patienceMs / 1000;
     for (;;) {
@@ -55,7 +55,7 @@ class Cluster {
     }
   }
 
-  // Sends one renewal. A lost answer counts as RESEND.
+  // Sends one renewal. A lost response is treated as RESEND.
   renew(renewal, timeoutMs) {
     return new Promise((done) => {
       const stream = this.stubs[0].keepAlive({ deadline: Date.now() + timeoutMs });
@@ -78,8 +78,8 @@ class Session {
   constructor(cluster) {
     this.cluster = cluster;
     [this.lane, this.serial, this.nonce] = [random(), 0, random()];
-    this.granted = 0n; // The newest grant that this session heard of.
-    this.confirmed = 0n; // The newest grant that an acknowledged renewal has named.
+    this.granted = 0n; // The newest grant that this session knows of.
+    this.confirmed = 0n; // The newest grant that an acknowledged renewal has confirmed.
     this.validUntil = 0;
     this.over = false;
   }
@@ -87,12 +87,12 @@ class Session {
   async open(ttlMs) {
     this.opened = await this.write('openSession', { ttlMs, nonce: this.nonce, label: 'campaign.js' });
     const [ttl, budget] = [Number(this.opened.ttlMs) / 1000, Number(this.opened.fenceBudgetMs) / 1000];
-    // The holder stops before any node may give the lease to another client.
+    // The holder stops before any coordinator may give the lease to another client.
     this.length = ttl * (1 - Number(this.opened.rhoPpm) / 1e6) - budget;
     this.keepAlive();
   }
 
-  // Each write has a new serial. However often it is sent, it happens once.
+  // Every write has a new serial number, so it is applied only once, however often it is sent.
   write(method, request) {
     this.serial += 1;
     return this.cluster.call(method, { ...request, request: { client: this.lane, serial: this.serial } });
@@ -105,7 +105,7 @@ class Session {
   async keepAlive() {
     let acked = 0;
     for (let number = 1; !this.over; number += 1) {
-      const [named, sent] = [this.granted, now()]; // The lease counts from before the first byte leaves.
+      const [named, sent] = [this.granted, now()]; // The lease is measured from before the request is sent.
       const renewal = { ...this.own(), number, acked, knownGrant: named.toString() };
       const renewed = await this.cluster.renew(renewal, this.length * 125);
       let pause = Number(this.opened.renewIntervalMs);
@@ -120,7 +120,7 @@ class Session {
         this.cluster.nextNode();
         pause = 50;
       }
-      // A new grant is confirmed at once.
+      // Confirm a new grant immediately.
       await waitFor(() => this.over || this.granted > named, pause);
     }
   }
@@ -129,7 +129,7 @@ class Session {
   async campaign(election, value) {
     while (!this.over) {
       const { confirmed } = this;
-      // In the queue there is no epoch.
+      // There is no epoch while the session waits in the queue.
       const { epoch } = await this.write('campaign', { ...this.own(), election, value });
       const revision = BigInt(epoch ? epoch.revision : 0);
       if (revision > 0n && revision <= confirmed) return epoch;
@@ -139,12 +139,12 @@ class Session {
     throw new Error('the session is over');
   }
 
-  // Whether this program may act under the epoch. Ask before each act.
+  // Whether this program may act under the epoch. Call it before every action.
   holds(epoch) {
     return !this.over && now() + STEP < this.validUntil && BigInt(epoch.revision) <= this.confirmed;
   }
 
-  // Gives up the lead. Stop acting before.
+  // Gives up the leadership. Stop acting as the leader before you call it.
   resign(election, epoch) {
     return this.write('resign', { ...this.own(), election, epoch });
   }
@@ -164,7 +164,7 @@ async function main() {
   const epoch = await session.campaign(election, Buffer.from('campaign.js'));
   for (let step = 0; step < 10; step += 1) {
     if (!session.holds(epoch)) throw new Error('the lease is over: another client may lead now');
-    // Send the epoch along with each write. The receiver refuses an epoch below its highest.
+    // Send the epoch with every write. The receiver refuses an epoch lower than the highest it has seen.
     console.log(`step ${step} under epoch ${epoch.incarnation}.${epoch.revision}`);
     await sleep(500);
   }

@@ -21,7 +21,7 @@ def main() -> None:
         for step in range(10):
             if not lease.is_held():
                 sys.exit("the lease is over: another client may lead now")
-            # Send the epoch along with each write. The receiver refuses an epoch below its highest.
+            # Send the epoch with every write. The receiver refuses an epoch lower than the highest it has seen.
             print(f"step {step} under epoch {lease.epoch}", flush=True)
             time.sleep(0.5)
 

@@ -4,6 +4,6 @@ description: The operator of Regent, a failover coordinator for PostgreSQL
 type: application
 version: 0.4.0
 appVersion: 0.4.0
-# Database pods have a sidecar container, and the resources' schemas have CEL rules.
+# This version is required for the sidecar container in database pods, and for the CEL rules in the CRDs.
 kubeVersion: ">=1.29.0-0"
 keywords: [postgresql, failover, operator]

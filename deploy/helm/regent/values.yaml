@@ -1,32 +1,33 @@
-# The manual is docs/kubernetes.md.
+# For the documentation, see docs/kubernetes.md.
 
-# Built from deploy/container. It runs the operator, and is the default image of new resources.
+# The image that you built from deploy/container. It runs the operator, and is the default image for new resources.
 image:
-  # Required, with its registry. No public image exists.
+  # Required, because there is no public image. Include the registry.
   repository: ""
-  # Empty: the chart's appVersion.
+  # If empty, the chart's appVersion is used.
   tag: ""
-  # sha256:...
+  # An optional digest, in the form sha256:...
   digest: ""
   pullPolicy: IfNotPresent
-  # Names of pull secrets for the operator and for all its pods. Each namespace needs them.
-  # A change replaces the pods of nodes and instances, one at a time.
+  # The names of pull secrets for the operator and all pods that it creates. They must exist in every namespace.
+  # Changing this list replaces the pods of coordinators and instances, one at a time.
   pullSecrets: []
-# For the operator's pod only.
+# Pull secrets for the operator's own pod only.
 imagePullSecrets: []
 
-# Pods take the user id that OpenShift assigns to their namespace. An existing database keeps its id.
+# If true, pods run with the user ID that OpenShift assigns to their namespace. An existing database keeps its user ID.
 openshift: false
 
-# The namespaces in which the operator acts and has rights. They must exist. Empty: all namespaces.
-# Two releases must not watch the same namespace, and must not be installed in the same one.
+# The namespaces that the operator manages and has permissions in. They must already exist. If the list is empty, the
+# operator manages all namespaces.
+# Two Helm releases must not watch the same namespace, or be installed in the same namespace.
 watchNamespaces: []
 
 crds:
-  # Only one release in a cluster can own the CRDs. An uninstall keeps them.
+  # Only one Helm release in a Kubernetes cluster can own the CRDs. Uninstalling the release does not delete them.
   install: true
 
-# One replica holds a Lease and acts. Failovers need none.
+# Replicas of the operator. Only the one that holds the Lease is active. Failovers work even if none is running.
 replicas: 1
 log:
   # error, warn, info, debug or trace
@@ -47,17 +48,17 @@ tolerations: []
 affinity: {}
 priorityClassName: ""
 
-# Both options need the CRDs of the Prometheus Operator.
+# Both podMonitor and rules require the CRDs of the Prometheus Operator.
 monitoring:
   # The labels by which your Prometheus selects PodMonitors and rules.
   labels: {}
   podMonitor:
     enabled: false
-    # The alert rules need 10 or less.
+    # The scrape interval. The alerting rules require 10 seconds or less.
     intervalSeconds: 5
-    # Targets get the label cluster=NAMESPACE/COORDINATOR. A prefix tells Kubernetes clusters apart.
+    # Targets get the label cluster=NAMESPACE/COORDINATOR. Set a prefix to distinguish several Kubernetes clusters.
     clusterPrefix: ""
   rules:
     enabled: false
-    # Where your team reads the folder docs. The alerts link to their runbooks there.
+    # The URL at which your team can read Regent's docs directory. Alerts link to their runbooks under this URL.
     docsUrl: file:///usr/share/doc/regent/docs

@@ -33,7 +33,7 @@
 - apiGroups: [""]
   resources: [endpoints]
   verbs: [get, delete]
-# For the routers. Without the verbs escalate and bind, the operator can grant only rights that it has.
+# For the routers. Without escalate and bind, the operator can grant only permissions that it has itself.
 - apiGroups: [rbac.authorization.k8s.io]
   resources: [roles, rolebindings]
   verbs: [get, list, create, patch]
@@ -41,7 +41,7 @@
   resources: [serviceaccounts]
   verbs: [get, list, create, patch]
 {{- if .Values.openshift }}
-# Its range of user ids.
+# To read the namespace's range of user IDs.
 - apiGroups: [""]
   resources: [namespaces]
   verbs: [get]
@@ -52,7 +52,7 @@
 {{- end }}
 
 {{- define "regent.rules.workers" }}
-# Zones, cordons and taints.
+# To read the zones, cordons and taints of Kubernetes nodes.
 - apiGroups: [""]
   resources: [nodes]
   verbs: [get, list, watch]
@@ -76,7 +76,7 @@ metadata:
   namespace: {{ .Release.Namespace | quote }}
   labels: {{- include "regent.labels" . | nindent 4 }}
 
-{{- /* A grant without a namespace holds in the whole cluster. */}}
+{{- /* A grant without a namespace applies to the whole cluster. */}}
 {{- $grants := list (dict "rules" "workers") (dict "rules" "lease" "namespace" .Release.Namespace) }}
 {{- if not .Values.watchNamespaces }}
 {{- $grants = append $grants (dict "rules" "watched") }}

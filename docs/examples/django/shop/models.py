@@ -4,7 +4,7 @@ from django.db import models
 
 
 class Divided(models.Model):
-    # Without a value a new row gets the default of the site that writes it.
+    # If no value is given, a new row gets the default partition of the site that writes it.
     part = models.IntegerField(db_default=1)
 
     class Meta:

@@ -8,7 +8,7 @@
       {{ ansible_play_hosts | map('extract', hostvars) | selectattr('regent_passfile.stat.exists')
          | map(attribute='inventory_hostname') | list }}
 
-# A service that has ever run never gets a second, empty database.
+# Skip this if the service has ever run, so that it never gets a second, empty database.
 - name: Make the first data directory
   when:
     - inventory_hostname == groups.regent_databases[0]

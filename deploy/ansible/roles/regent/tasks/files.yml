@@ -22,7 +22,7 @@
     mode: "700"
     directory_mode: "700"
 
-# It refuses files that differ from those on the host, such as the keys of another cluster.
+# The script refuses to overwrite files that differ, so it cannot replace the keys of another cluster by accident.
 - name: Install them, and start the node
   ansible.builtin.command: /root/regent-files/install
   register: regent_installed
