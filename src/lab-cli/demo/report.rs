@@ -36,11 +36,40 @@ pub struct Report {
 pub struct RoleChange {
     verdict: String,
     reason: String,
-    out: String,
-    complete: String,
+    out: Proof,
+    complete: Proof,
     detected_ms: Option<i128>,
     fenced_ms: Option<i128>,
     promoted_ms: Option<i128>,
+}
+
+/// One proof of a failover, in two wordings.
+struct Proof {
+    /// As the audit log records it. This wording never changes, so the JSON output has it.
+    recorded: String,
+    /// For the screen.
+    sentence: String,
+}
+
+impl Proof {
+    fn new(recorded: &str, reason: Option<&v1::Reason>) -> Self {
+        let sentence = reason.map_or(recorded, |reason| &reason.text);
+        Self { recorded: recorded.to_owned(), sentence: sentence.to_owned() }
+    }
+}
+
+/// Breaks the explanation of a step into lines, so that the report fits 80 columns.
+fn wrapped(explanation: &str) -> String {
+    const INDENT: usize = 34;
+    const WIDTH: usize = 80 - INDENT;
+    let mut lines: Vec<String> = Vec::new();
+    for word in explanation.split(' ') {
+        match lines.last_mut() {
+            Some(line) if line.len() + 1 + word.len() <= WIDTH => *line += &format!(" {word}"),
+            _ => lines.push(word.to_owned()),
+        }
+    }
+    lines.join(&format!("\n{}", " ".repeat(INDENT)))
 }
 
 impl RoleChange {
@@ -53,8 +82,8 @@ impl RoleChange {
         Self {
             verdict: operation.verdict.clone(),
             reason: operation.reason.clone(),
-            out: operation.out.clone(),
-            complete: operation.complete.clone(),
+            out: Proof::new(&operation.out, operation.out_proof.as_ref()),
+            complete: Proof::new(&operation.complete, operation.complete_proof.as_ref()),
             detected_ms: at("fence"),
             fenced_ms: at("promote"),
             promoted_ms: at("repair"),
@@ -65,7 +94,7 @@ impl RoleChange {
 impl Report {
     /// Whether the nodes named the proof by which the old primary was out.
     pub fn is_proven(&self) -> bool {
-        self.operation.as_ref().is_some_and(|told| !told.out.is_empty())
+        self.operation.as_ref().is_some_and(|told| !told.out.recorded.is_empty())
     }
 
     /// For programs.
@@ -78,9 +107,9 @@ impl Report {
             "verdict": told.map(|told| &told.verdict),
             "detected_ms": told.and_then(|told| told.detected_ms),
             "fenced_ms": told.and_then(|told| told.fenced_ms),
-            "out": told.map(|told| &told.out),
+            "out": told.map(|told| &told.out.recorded),
             "promoted_ms": told.and_then(|told| told.promoted_ms),
-            "complete": told.map(|told| &told.complete),
+            "complete": told.map(|told| &told.complete.recorded),
             "first_write_ms": self.first_write_ms,
             "longest_pause_ms": self.pause_ms,
             "rejoined_ms": self.rejoined_ms,
@@ -100,11 +129,11 @@ impl fmt::Display for Report {
         if let Some(told) = &self.operation {
             let mut step = |what: &str, ms: Option<i128>, how: String| {
                 let ms = ms.map_or_else(|| "never".to_owned(), |ms| format!("{ms} ms"));
-                writeln!(to, "  {what:<20}{ms:>9}   {how}")
+                writeln!(to, "  {what:<20}{ms:>9}   {}", wrapped(&how))
             };
             step("detected", told.detected_ms, format!("{}: {}", told.verdict, told.reason))?;
-            step("old primary fenced", told.fenced_ms, told.out.clone())?;
-            step("promoted", told.promoted_ms, format!("{new}: {}", told.complete))?;
+            step("old primary fenced", told.fenced_ms, told.out.sentence.clone())?;
+            step("promoted", told.promoted_ms, format!("{new}: {}", told.complete.sentence))?;
         } else {
             writeln!(to, "  the coordinators recorded no failover")?;
         }
@@ -151,11 +180,13 @@ mod tests {
     use super::*;
 
     fn report() -> Report {
+        let text = "it has the most WAL of the standbys that could hold the last commit".to_owned();
+        let most_wal = v1::Reason { text, ..Default::default() };
         let told = RoleChange {
             verdict: "PrimaryHostSilent".into(),
             reason: "its agent is silent".into(),
-            out: "its replication quorum was revoked".into(),
-            complete: "it holds the maximum of enough recruits".into(),
+            out: Proof::new("its replication quorum was revoked", None),
+            complete: Proof::new("it holds the maximum of enough recruits", Some(&most_wal)),
             detected_ms: Some(114),
             fenced_ms: Some(295),
             promoted_ms: None,
@@ -183,6 +214,13 @@ mod tests {
         {
             assert!(text.contains(line), "{line}: {text}");
         }
+    }
+
+    #[test]
+    fn the_screen_has_the_readable_proof_and_the_json_has_the_recorded_one() {
+        let text = report().to_string();
+        assert!(text.contains("pg2: it has the most WAL") && !text.contains("recruits"), "{text}");
+        assert_eq!(report().to_json()["complete"], "it holds the maximum of enough recruits");
     }
 
     #[test]

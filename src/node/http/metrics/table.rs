@@ -206,7 +206,7 @@ metrics! {
         "Sites of two-site pairs by state; also counts the sites that have a problem or wait for \
          approval";
     agent_lag: Gauge = "agent_worst_replay_lag", "bytes",
-        "On the leader: largest amount of WAL that any standby has received but not yet replayed";
+        "On the leader: largest amount of the primary's WAL that any standby has not yet replayed";
 
     routes: Family<Kind, Gauge> = "route_services", "count",
         "Services whose routes are watched through this coordinator, by state: open (an instance \
