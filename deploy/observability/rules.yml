@@ -1,19 +1,19 @@
-# Prometheus rules for Regent. docs/alerts.md has the setup, and the runbook of each alert.
+# Prometheus rules for Regent. docs/alerts.md describes the setup and every alert.
 #
-# The leader's series move to another `instance` with each election, after a gap. So their rules aggregate `instance`
-# away, and look 30 s back: an election then neither restarts `for` nor opens a second alert.
-# A rule with `for` that counts the whole cluster looks back only at a former leader. Otherwise short states of
+# After an election, the leader's series reappear under another `instance`, with a gap. Rules on these series therefore
+# aggregate `instance` away and look back 30 s, so that an election neither restarts `for` nor opens a second alert.
+# A rule that has `for` and counts the whole cluster looks back only at a former leader. Otherwise short states of
 # different services, as in a series of switchovers, would add up to one long state. Such a rule takes the current
-# leader from the scraped series: groups run in no order, so the record can still name the old leader.
+# leader from the scraped series, because groups run in no fixed order and the recorded series may still show the old one.
 groups:
   - name: regent-availability
     interval: 5s
     rules:
-      # An isolated node still believes that it leads. Rules about the log read only a node that meets this condition.
+      # An isolated leader still believes that it leads, so rules on the cluster's state read only a leader with a majority.
       - record: instance:regent_leader:flag
         expr: regent_raft_is_leader_flag == 1 and regent_raft_quorum_ack_age_seconds < 2
 
-      # 1: a leader confirms writes. 0: none does, and an agent or this rule's last result names the service.
+      # 1 if a leader confirms writes. 0 if none does, for a service known from an agent or from this rule's last result.
       # The rule forgets a service when a leader reports without it, or when the cluster has no targets.
       - record: cluster_service:regent_writable:max
         expr: |
@@ -37,15 +37,15 @@ groups:
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: "Writes of {{ $labels.service }} are down or unknown"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentwritesdown
+          summary: "Writes to {{ $labels.service }} are down or unknown"
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks.md#writes-are-down-or-unknown
 
       - alert: RegentWritesUnstable
         expr: resets(cluster_service:regent_writable:max[15m]) >= 3
         labels: {severity: warning}
         annotations:
-          summary: "Writes of {{ $labels.service }} were interrupted repeatedly within 15 minutes"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentwritesunstable
+          summary: "Writes to {{ $labels.service }} were interrupted repeatedly within 15 minutes"
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks.md#automatic-failover-is-suspended-after-repeated-failovers
 
       - alert: RegentClientsRefused
         expr: |
@@ -57,9 +57,9 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "New sessions of {{ $labels.service }} may be unable to write: {{ $labels.condition }}"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentclientsrefused
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks.md#conditions
 
-      # The codes that are left out have rules of their own.
+      # The excluded codes have their own rules.
       - alert: RegentProblemCritical
         expr: |
           max by (cluster, service, code) (max_over_time(regent_service_problem_flag{
@@ -70,23 +70,23 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.service }} has the critical problem {{ $labels.code }}"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentproblemcritical
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks.md#a-service-is-degraded
 
       - alert: RegentNoQuorum
         expr: group by (cluster) (up{job="regent-nodes"}) unless on (cluster) instance:regent_leader:flag
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: "No node is seen to lead with a majority: failovers may be impossible"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentnoquorum
+          summary: "Prometheus sees no coordinator that leads a majority, so failovers may be impossible"
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks-coordinators.md#the-coordinators-have-no-leader
 
       - alert: RegentApprovalWaiting
         expr: max by (cluster, service) (max_over_time(regent_service_approval_requests[30s])) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "An operation of {{ $labels.service }} waits for approval"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentapprovalwaiting
+          summary: "An operation on {{ $labels.service }} is waiting for approval"
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks.md#a-failover-is-waiting-for-approval
 
       - alert: RegentServiceWithoutPrimary
         expr: |
@@ -100,8 +100,8 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "A service has no primary, or its role change does not finish: {{ $labels.kind }}"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentservicewithoutprimary
+          summary: "A service has no primary, or its failover or switchover is stuck: {{ $labels.kind }}"
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks.md#a-service-has-no-primary-or-a-failover-waits
 
       - alert: RegentPrimaryNotHealthy
         expr: |
@@ -115,8 +115,8 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The leader's verdict on a primary is {{ $labels.kind }}"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentprimarynothealthy
+          summary: "The leader considers a primary unhealthy: {{ $labels.kind }}"
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks.md#a-service-has-no-primary-or-a-failover-waits
 
   - name: regent-services
     interval: 15s
@@ -127,14 +127,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.service }} has a problem that needs an operator"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentservicedegraded
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks.md#a-service-is-degraded
 
       - alert: RegentFailoversRepeated
         expr: max by (cluster, service) (max_over_time(regent_service_recent_failovers[30s])) >= 2
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.service }} has failed over repeatedly within an hour"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentfailoversrepeated
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks.md#automatic-failover-is-suspended-after-repeated-failovers
 
       - alert: RegentCommitsUnprotected
         expr: |
@@ -144,18 +144,18 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Commits of {{ $labels.service }} wait for no standby"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentcommitsunprotected
+          summary: "Commits on {{ $labels.service }} do not wait for a standby, so a failover could lose them"
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks.md#commits-do-not-wait-for-a-standby
 
       - alert: RegentRegionBehind
         expr: max by (cluster, service) (max_over_time(regent_service_problem_flag{code=~"rpo_exceeded|rpo_unknown|rpo_unproven"}[30s])) == 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The lag of another region of {{ $labels.service }} is above the RPO, unknown or unproven"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentregionbehind
+          summary: "Another region of {{ $labels.service }} lags by more than the RPO, or Regent cannot verify its lag"
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks.md#another-region-lags-behind-its-rpo
 
-      # A service without a primary by design has no list of problems.
+      # The second part covers services that have no primary by design, and therefore no list of problems.
       - alert: RegentServiceQuarantined
         expr: |
           max by (cluster, service) (max_over_time(regent_service_problem_flag{code="service_quarantined"}[30s])) == 1
@@ -165,8 +165,8 @@ groups:
           ) > 0
         labels: {severity: critical}
         annotations:
-          summary: "A service is quarantined, and cannot fail over"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentservicequarantined
+          summary: "A service is quarantined and cannot fail over"
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks.md#a-service-is-quarantined
 
       - alert: RegentPairImpaired
         expr: |
@@ -180,16 +180,16 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "A site of a pair needs an operator: {{ $labels.kind }}"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentpairimpaired
+          summary: "A site of an active-active pair needs an operator: {{ $labels.kind }}"
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks.md#a-site-of-an-active-active-pair-is-stalled-or-lost
 
       - alert: RegentBackupOld
         expr: max by (cluster, service) (max_over_time(regent_service_problem_flag{code=~"backup_old|backup_missing"}[30s])) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.service }} has no backup of the last 36 hours"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentbackupold
+          summary: "{{ $labels.service }} has no usable backup from the last 36 hours"
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks.md#there-is-no-recent-backup
 
       - alert: RegentDrillDue
         expr: max by (cluster, service) (max_over_time(regent_service_problem_flag{code=~"drill_old|drill_missed"}[30s])) == 1
@@ -197,7 +197,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A drill of {{ $labels.service }} is overdue"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentdrilldue
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks.md#a-drill-has-failed-or-is-overdue
 
       - alert: RegentDrillStranded
         expr: |
@@ -207,8 +207,8 @@ groups:
           ) > 0
         labels: {severity: warning}
         annotations:
-          summary: "A drill could not move a primary back"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentdrillstranded
+          summary: "A drill could not switch back to the original primary"
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks.md#a-drill-did-not-move-the-primary-back
 
   - name: regent-instances
     interval: 15s
@@ -219,7 +219,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Instance {{ $labels.instance }} of {{ $labels.service }} has the condition {{ $labels.condition }}"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentinstanceimpaired
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks.md#conditions
 
       - alert: RegentInstanceUnreliable
         expr: |
@@ -230,15 +230,15 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "An instance of {{ $labels.service }} is {{ $labels.kind }}"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentinstanceunreliable
+          summary: "An instance of {{ $labels.service }} has a weak fencer, is not reporting or is quarantined: {{ $labels.kind }}"
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks.md#an-instance-or-an-agent-has-a-problem
 
       - alert: RegentFenceSlow
         expr: regent_instance_fence_slowest_seconds > regent_instance_fence_budget_seconds
         labels: {severity: warning}
         annotations:
-          summary: "Stopping instance {{ $labels.instance }} of {{ $labels.service }} took longer than its budget"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentfenceslow
+          summary: "Fencing instance {{ $labels.instance }} of {{ $labels.service }} took longer than fence_budget_ms"
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks.md#fencing-is-slower-than-its-budget
 
   - name: regent-nodes
     interval: 15s
@@ -248,46 +248,46 @@ groups:
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: "Node {{ $labels.instance }} has a problem with its storage"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentstorageproblem
+          summary: "The disk of coordinator {{ $labels.instance }} is full or failing"
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks-coordinators.md#a-coordinators-disk-is-full-or-failing
 
       - alert: RegentStateMismatch
         expr: max_over_time(regent_raft_state_hash_mismatch_flag[15m]) == 1
         labels: {severity: critical}
         annotations:
-          summary: "The state of node {{ $labels.instance }} differs from that of the other nodes"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentstatemismatch
+          summary: "The state of coordinator {{ $labels.instance }} differs from that of the majority"
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks-coordinators.md#a-coordinator-stops-with-a-state-mismatch
 
       - alert: RegentNodeQuarantined
         expr: regent_raft_node_quarantined_flag == 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.instance }} has no vote"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentnodequarantined
+          summary: "Coordinator {{ $labels.instance }} is quarantined and cannot vote"
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks-coordinators.md#a-coordinator-is-quarantined
 
       - alert: RegentCertificateExpires
         expr: regent_tls_certificate_expiry_seconds < 14 * 86400 or regent_tls_ca_expiry_seconds < 14 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "The certificate or an authority of node {{ $labels.instance }} expires within two weeks"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentcertificateexpires
+          summary: "The certificate or a trusted CA of coordinator {{ $labels.instance }} expires within two weeks"
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks-coordinators.md#a-coordinators-certificate-expires
 
       - alert: RegentClockRate
         expr: regent_clock_rate_difference_ratio > 0.002
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The clock of node {{ $labels.instance }} runs at another rate than a peer's"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentclockrate
+          summary: "The clock of coordinator {{ $labels.instance }} drifts relative to that of another coordinator"
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks-coordinators.md#a-coordinators-clock-drifts
 
       - alert: RegentAuditRecordsMissing
         expr: regent_audit_missing_records > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "The history of node {{ $labels.instance }} lacks audit records"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentauditrecordsmissing
+          summary: "Records are missing from the audit log of coordinator {{ $labels.instance }}"
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks-coordinators.md#audit-records-are-missing
 
   - name: regent-monitoring
     interval: 15s
@@ -296,8 +296,8 @@ groups:
         expr: max by (cluster, receiver) (max_over_time(regent_notifications_oldest_pending_seconds[30s])) > 300
         labels: {severity: critical}
         annotations:
-          summary: "Receiver {{ $labels.receiver }} has not accepted a notification of more than 5 minutes ago"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentnotificationsstuck
+          summary: "A notification for receiver {{ $labels.receiver }} has been undelivered for more than 5 minutes"
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks.md#notifications-are-stuck-or-were-dropped
 
       - alert: RegentNotificationsDropped
         expr: |
@@ -306,15 +306,15 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Notifications for receiver {{ $labels.receiver }} were dropped"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentnotificationsdropped
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks.md#notifications-are-stuck-or-were-dropped
 
       - alert: RegentTargetDown
         expr: up{job=~"regent-nodes|regent-agents"} == 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Prometheus cannot scrape {{ $labels.instance }} of {{ $labels.job }}"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regenttargetdown
+          summary: "Prometheus cannot scrape {{ $labels.instance }} in job {{ $labels.job }}"
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks.md#prometheus-cannot-scrape-a-coordinator-or-an-agent
 
       - alert: RegentNotScraped
         expr: absent(up{job="regent-nodes", cluster!=""}) or absent(up{job="regent-agents", cluster!=""})
@@ -322,4 +322,4 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Job {{ $labels.job }} has no target with the label cluster"
-          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentnotscraped
+          runbook_url: file:///usr/share/doc/regent/docs/runbooks.md#prometheus-cannot-scrape-a-coordinator-or-an-agent

@@ -10,6 +10,7 @@ from typing import Any
 from scenario import ELECTION, FAULT_AT, STEP, Case, Fault, expect, inputs
 from shipped import ALERTS, DASHBOARDS, FOLDER, GROUPS, PANELS, QUERIES, ROOT, RULE_FILE, RULES, selectors
 
+INSTALLED_DOCS = "file:///usr/share/doc/regent/docs/"
 ORDERS = {"service": "orders"}
 PAGER = {"receiver": "pager"}
 NODE = {"job": "regent-nodes", "instance": "n1"}
@@ -59,6 +60,12 @@ CASES = [
     Case("NotScraped", {"regent-agents": None}, {"job": "regent-agents"}, 60, in_all_clusters=True),
     Case("NotScraped", {"regent-nodes": None}, {"job": "regent-nodes"}, 60, also="WritesDown", in_all_clusters=True),
 ]
+
+
+def anchors(page: str) -> set[str]:
+    """The anchors of the headings of a page in docs/, as GitHub and mdBook derive them."""
+    headings = re.findall(r"^#+ (.+)", (ROOT / "docs" / page).read_text(), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
 class Rules(unittest.TestCase):
@@ -126,17 +133,22 @@ class Rules(unittest.TestCase):
 
 
 class Files(unittest.TestCase):
-    def test_each_alert_links_to_a_runbook_that_has_its_severity_and_leads_on(self) -> None:
-        page = (ROOT / "docs/alerts.md").read_text()
-        runbooks = dict(re.findall(r"^### (\w+)\n\n(.*?)(?=^#|\Z)", page, re.MULTILINE | re.DOTALL))
-        self.assertEqual(list(runbooks), list(ALERTS))
+    def test_each_runbook_url_leads_to_a_heading_of_the_runbooks(self) -> None:
         for name, rule in ALERTS.items():
-            link = f"file:///usr/share/doc/regent/docs/alerts.md#{name.lower()}"
-            self.assertEqual(rule["annotations"]["runbook_url"], link)
+            url = rule["annotations"]["runbook_url"]
+            self.assertTrue(url.startswith(f"{INSTALLED_DOCS}runbooks"), name)
+            page, anchor = url.removeprefix(INSTALLED_DOCS).split("#")
+            self.assertIn(anchor, anchors(page), name)
+
+    def test_each_alert_has_a_section_with_its_severity_and_the_link_to_its_runbook(self) -> None:
+        page = (ROOT / "docs/alerts.md").read_text()
+        sections = dict(re.findall(r"^### (\w+)\n\n(.*?)(?=^#|\Z)", page, re.MULTILINE | re.DOTALL))
+        self.assertEqual(list(sections), list(ALERTS))
+        for name, rule in ALERTS.items():
             after = f", after {rule['for']}" if "for" in rule else ""
-            self.assertIn(f"*{rule['labels']['severity'].title()}{after}.*", runbooks[name])
-            # tests/tidy follows the links of the manual.
-            self.assertIn("](", runbooks[name])
+            self.assertIn(f"*{rule['labels']['severity'].title()}{after}.*", sections[name])
+            runbook = rule["annotations"]["runbook_url"].removeprefix(INSTALLED_DOCS)
+            self.assertIn(f"]({runbook})", sections[name])
 
     def test_each_metric_is_documented_and_not_deprecated(self) -> None:
         current, _ = (ROOT / "docs/metrics.md").read_text().split("## Deprecated names")
@@ -148,8 +160,7 @@ class Files(unittest.TestCase):
 
     def test_the_rules_name_only_known_problems_and_a_critical_rule_reads_each_critical_one(self) -> None:
         manual = (ROOT / "docs/problems.md").read_text()
-        rows = re.findall(r"^\| ((?:`\w+`(?:, )?)+) \| (\w+) \|", manual, re.MULTILINE)
-        severities = {code: severity for codes, severity in rows for code in re.findall(r"\w+", codes)}
+        severities = dict(re.findall(r"^\| `(\w+)` \| (\w+) \|", manual, re.MULTILINE))
         for pattern in re.findall(r'code(?:=~?|!~)"([^"]+)"', " ".join(rule["expr"] for rule in RULES)):
             for part in pattern.split("|"):
                 self.assertTrue(any(re.fullmatch(part, code) for code in severities), part)
