@@ -8,7 +8,7 @@
 //! ```
 //! A commit with an unknown outcome may vanish in both modes, even after a read-only transaction saw it.
 //! A cancelled wait for the standbys makes it visible, and Regent promises nothing about such a commit
-//! (docs/postgres.md, "Ways round synchronous commit"). These commits are counted.
+//! (docs/postgres-replication.md, "Commits that bypass synchronous replication"). These commits are counted.
 
 use std::collections::{BTreeMap, BTreeSet};
 

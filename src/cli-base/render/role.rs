@@ -381,7 +381,7 @@ fn role_change_pairs(head: &mut Table, row: &v1::Operation) {
             if is_lossless && count > 0 { " that the sync set had not confirmed" } else { "" };
         head.pair(
             &format!("discarded on {}", loss.instance),
-            format!("{least}{count} transactions{which}"),
+            format!("{least}{count} transaction{}{which}", if count == 1 { "" } else { "s" }),
         );
         if count > 0 {
             head.pair(" ", format!("their WAL is in {kept_in}"));

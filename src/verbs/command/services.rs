@@ -317,7 +317,7 @@ async fn former_primary(cluster: &Cluster, service: &str, what: &str) -> Outcome
         "the lease of {} has expired, but it is still running and streaming to {}",
         role.holder, standby.instance
     ))
-    .hint("stop the primary first: see \"Release a service\" in docs/postgres.md"))
+    .hint("stop the primary first: see \"Release a service\" in docs/postgres-adopt.md"))
 }
 
 async fn release(context: &Context, name: String, reason: String) -> Outcome {

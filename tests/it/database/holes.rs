@@ -1,6 +1,6 @@
-//! Commits whose wait is cut short, or does not end (docs/postgres.md, "Ways round synchronous
-//! commit"). A client that reads its warnings is promised nothing. What is seen of such rows later is
-//! kept from then on.
+//! Commits whose wait is cut short, or does not end (docs/postgres-replication.md, "Commits that bypass
+//! synchronous replication"). A client that reads its warnings is promised nothing. What is seen of such
+//! rows later is kept from then on.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! A changed setting lowers what commits wait for (docs/postgres.md). Regent reports this, and
+//! A changed setting lowers what commits wait for (docs/postgres-replication.md). Regent reports this, and
 //! puts the setting back if it is Regent's own.
 
 use std::process::Command;

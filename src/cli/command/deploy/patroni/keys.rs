@@ -73,7 +73,7 @@ const WITHOUT_PLACE: &[(&[&str], Fate, &str)] = &[
         "Regent fences PostgreSQL through the kernel; to add a watchdog device, use [watchdog] \
          in the agent's configuration"),
     (&["slots"], Fate::Unsupported,
-        "physical slots do not survive a failover; for logical slots, see docs/postgres.md"),
+        "physical slots do not survive a failover; for logical slots, see docs/postgres-replication.md"),
     (&["standby_cluster"], Fate::Unsupported,
         "do not adopt this cluster: let a new service follow its primary, see docs/follow.md"),
     (&["tags.replicatefrom", "tags.nostream"], Fate::Unsupported,
