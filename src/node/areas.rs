@@ -59,8 +59,9 @@ impl NodeContext {
         }
         match (self.misses_goal(None, None), self.misses_goal(comes, goes)) {
             (None, Some(why)) => Err(format!(
-                "coordinators_survive forbids it: then {why}; replace a voter in one change with \
-                 `regent members make-voter NEW --replaces OLD`"
+                "the setting coordinators_survive forbids this change, because afterwards {why}; \
+                 replace a voter in one change with `regent members make-voter NEW --replaces \
+                 OLD`"
             )),
             _ => Ok(()),
         }
@@ -85,7 +86,8 @@ impl NodeContext {
                         tracing::warn!(
                             why,
                             "the voting coordinators are not spread widely enough to survive the \
-                             failure that coordinators_survive specifies"
+                             failure that coordinators_survive specifies; place voting \
+                             coordinators in more locations"
                         );
                     }
                     beat::pause(LOOK).await;
@@ -160,7 +162,11 @@ impl NodeContext {
             "transferring Raft leadership to a coordinator in a preferred location"
         );
         if let Err(error) = self.consensus.transfer_leader(Some(to)).await {
-            tracing::warn!(%to, %error, "the leadership transfer failed");
+            tracing::warn!(
+                %to,
+                %error,
+                "could not transfer Raft leadership to a coordinator in a preferred location"
+            );
         }
     }
 }

@@ -191,7 +191,10 @@ impl Export {
             let Some(gap) = page.missing else { return Ok((Vec::new(), None)) };
             let fetched = self.history.fill(gap, self.source.as_ref()).await;
             if !self.history.flushed().await {
-                return Err(unreadable(begin, "writing them to its disk timed out"));
+                return Err(unreadable(
+                    begin,
+                    "writing the records to this coordinator's disk timed out",
+                ));
             }
             must_be_open(&self.history, begin)?;
             // The queue of the history, or a fetch beside this one, may have brought them.

@@ -102,7 +102,8 @@ impl NodeContext {
             Err(error) => {
                 tracing::error!(
                     %error,
-                    "cannot determine whether the cluster is already initialized"
+                    "cannot determine whether the cluster is already initialized, so this \
+                     coordinator will not initialize it"
                 );
                 return;
             }
@@ -211,7 +212,8 @@ impl NodeContext {
                     if *disk && let Err(error) = mark_quarantined(&self.config.data_dir, why) {
                         tracing::error!(
                             %error,
-                            "cannot record this coordinator's quarantine on disk; trying again"
+                            "cannot record on disk that this coordinator is quarantined (barred \
+                             from voting); trying again"
                         );
                         again = true;
                     }
@@ -261,8 +263,8 @@ impl NodeContext {
                         tracing::debug!(
                             node = %id,
                             why,
-                            "another coordinator has not yet accepted this coordinator after its \
-                             start"
+                            "this coordinator has started, and is still waiting for another \
+                             coordinator to accept it as a member"
                         );
                     }
                 }

@@ -144,7 +144,8 @@ impl DnsSource {
                 tracing::warn!(
                     %service,
                     why = status.message(),
-                    "cannot follow the routes of a service; DNS cannot answer for the service"
+                    "cannot track which instances serve a service, so DNS queries for that \
+                     service cannot be answered"
                 );
                 return None;
             }
@@ -167,7 +168,7 @@ impl DnsSource {
                     instance,
                     address,
                     why,
-                    "an instance is omitted from DNS answers"
+                    "an instance cannot be published in DNS, so it is omitted from DNS answers"
                 );
             }
         }
@@ -203,7 +204,11 @@ impl DnsSource {
         let (services, left) = by_label(names);
         for (service, why) in &left {
             if !left_out.contains(service) {
-                tracing::warn!(%service, why, "a service is omitted from DNS answers");
+                tracing::warn!(
+                    %service,
+                    why,
+                    "a service cannot be published in DNS, so it is omitted from DNS answers"
+                );
             }
         }
         *left_out = left.into_iter().map(|(service, _)| service).collect();

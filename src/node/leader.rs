@@ -90,8 +90,8 @@ impl NodeContext {
                 && std::mem::replace(waited, caught_up) != caught_up
             {
                 tracing::warn!(
-                    "the leader's process was stalled; waiting for pending lease renewals before \
-                     expiring any sessions"
+                    "the leading coordinator's process was stalled; it will process pending lease \
+                     renewals before it expires any agent or client session"
                 );
                 tokio::time::sleep(THAW).await;
                 continue;
@@ -157,7 +157,10 @@ impl NodeContext {
         let command = Command::Cluster(ClusterCommand::Bootstrap { incarnation, cluster, timing });
         match self.propose_as_cluster(&command).await {
             Some(Reply::Rejected(why)) => {
-                tracing::warn!(%why, "the cluster is bootstrapped already; skipping the bootstrap");
+                tracing::warn!(
+                    %why,
+                    "the cluster is already initialized; skipping its first-time setup"
+                );
                 true
             }
             Some(_) => {
@@ -207,7 +210,8 @@ impl NodeContext {
             Err(error) => {
                 tracing::debug!(
                     %error,
-                    "a change that the leader proposed was not committed to the Raft log"
+                    "a change that the leading coordinator proposed was not committed to the Raft \
+                     log"
                 );
                 None
             }
@@ -240,7 +244,11 @@ impl NodeContext {
                 "transferred leadership, because this coordinator cannot write to its disk"
             ),
             Err(error) => {
-                tracing::warn!(%error, "could not transfer leadership to another coordinator");
+                tracing::warn!(
+                    %error,
+                    "this coordinator cannot write to its disk, and could not transfer Raft \
+                     leadership to another coordinator"
+                );
             }
         }
     }
@@ -255,9 +263,13 @@ impl NodeContext {
             return;
         }
         match self.consensus.finish_joint().await {
-            Ok(()) => tracing::info!("finished an interrupted membership change"),
+            Ok(()) => tracing::info!("finished an interrupted change to the list of coordinators"),
             Err(error) => {
-                tracing::warn!(%error, "could not finish an interrupted membership change");
+                tracing::warn!(
+                    %error,
+                    "could not finish an interrupted change to the list of coordinators; check \
+                     `regent members list`"
+                );
             }
         }
         slow.joint_since = None;
@@ -329,15 +341,15 @@ impl NodeContext {
                     Ok(Reply::Rejected(why)) => {
                         tracing::error!(
                             %why,
-                            "the cluster refused to record this coordinator's start"
+                            "the cluster refused to register this coordinator when it started"
                         );
                         return;
                     }
                     Ok(_) => return,
                     Err(error) => tracing::debug!(
                         %error,
-                        "this coordinator's start is not yet recorded in the Raft log; trying \
-                         again"
+                        "this coordinator has not yet been able to register with the cluster \
+                         after starting; trying again"
                     ),
                 }
             }

@@ -111,7 +111,8 @@ impl Additions {
                 %node,
                 address = it.member.address,
                 objection,
-                "a new coordinator answers, but does not match this cluster; not adding it yet"
+                "a new coordinator is reachable, but does not match this cluster (the field \
+                 `objection` says how); not adding it yet"
             );
             it.objection = objection;
         }
@@ -166,7 +167,9 @@ impl NodeContext {
             Command::Cluster(ClusterCommand::AllocateNode { label: member.label.clone() });
         let reply = self.propose_accepted(by.clone(), request, &command, until).await?;
         let Reply::NodeAllocated { node, .. } = reply else {
-            return Err(Status::internal(format!("unexpected reply to AllocateNode: {reply:?}")));
+            return Err(Status::internal(format!(
+                "internal error: unexpected reply while allocating a coordinator id: {reply:?}"
+            )));
         };
         if known.members.iter().any(|(id, _, _)| *id == node) {
             return Ok(node);

@@ -102,7 +102,11 @@ impl Refusals {
         let command =
             Command::Cluster(ClusterCommand::RecordRefusals { refusals: refusals.clone() });
         if let Err(error) = context.propose(by.clone(), None, &command, until).await {
-            tracing::debug!(%error, "could not record refused requests in the audit log yet");
+            tracing::debug!(
+                %error,
+                "could not yet write the audit log records about refused requests; trying again \
+                 later"
+            );
             self.put_back(refusals);
         }
     }
@@ -113,8 +117,8 @@ impl Refusals {
         let flushed = tokio::time::timeout(LAST_FLUSH_TIMEOUT, self.flush(context, &by)).await;
         if flushed.is_err() || !self.kinds.lock().is_empty() {
             tracing::warn!(
-                "the most recent refused requests may be missing from the audit log; stopping \
-                 anyway"
+                "this coordinator is stopping, although the most recent refused requests may be \
+                 missing from the audit log"
             );
         }
     }

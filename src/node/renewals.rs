@@ -119,7 +119,9 @@ impl RenewalSink for RenewalRoute {
                 .map_err(|_| RenewError::Unknown("the leader's reply cannot be decoded".into()))?;
             if outcomes.len() != count {
                 return Err(RenewError::Unknown(
-                    "the leader's reply is for a different batch of renewals".into(),
+                    "internal error: the leader's reply is for a different batch of lease \
+                     renewals"
+                        .into(),
                 ));
             }
             Ok(outcomes)

@@ -149,7 +149,10 @@ impl NodeContext {
         let mut by_service: BTreeMap<ServiceName, Vec<Command>> = BTreeMap::new();
         for command in commands {
             let Scope::Service(service) = command.scope() else {
-                tracing::error!("bug: a role change command specifies no service; skipping it");
+                tracing::error!(
+                    "internal error: a step of a failover or switchover specifies no service, and \
+                     was skipped; report this as a bug"
+                );
                 continue;
             };
             by_service.entry(service).or_default().push(command);
@@ -181,7 +184,8 @@ impl NodeContext {
                         tracing::info!(
                             %service,
                             %why,
-                            "a change that the leader proposed was rejected"
+                            "the cluster rejected a change that the leading coordinator proposed \
+                             for this service"
                         );
                     }
                     self.summaries.lock().refused(

@@ -302,8 +302,10 @@ impl Node {
             let handed = context.consensus.transfer_leader(context.successor());
             match tokio::time::timeout(TRANSFER_TIMEOUT, handed).await {
                 Ok(Ok(to)) => tracing::info!(%to, "transferred Raft leadership"),
-                Ok(Err(error)) => tracing::warn!(%error, "could not transfer Raft leadership"),
-                Err(_) => tracing::warn!("the Raft leadership transfer timed out"),
+                Ok(Err(error)) => {
+                    tracing::warn!(%error, "could not transfer Raft leadership; stopping anyway")
+                }
+                Err(_) => tracing::warn!("the Raft leadership transfer timed out; stopping anyway"),
             }
         }
         context.stopping.store(true, Ordering::Relaxed);

@@ -129,7 +129,7 @@ pub enum ConsensusError {
     #[error("no answer in time; the outcome is unknown")]
     Unknown,
     /// Too many proposals are under way.
-    #[error("too many proposals are under way")]
+    #[error("too many changes are already waiting to be written to the Raft log")]
     Overloaded,
     /// The disk is full or failing: nothing is acknowledged until it heals.
     #[error("storage: {0}")]
@@ -139,7 +139,7 @@ pub enum ConsensusError {
     #[error("{0}")]
     Membership(String),
     /// The node is shutting down or consensus stopped for good.
-    #[error("consensus has stopped: {0}")]
+    #[error("Raft has stopped on this coordinator: {0}")]
     Stopped(String),
 }
 

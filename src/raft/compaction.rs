@@ -52,7 +52,7 @@ async fn failed(inner: &Inner) -> bool {
     if failed.is_empty() || inner.raft.metrics().borrow_watched().running_state.is_err() {
         return false;
     }
-    tracing::error!("the Raft log has failed; stopping this node: {failed}");
+    tracing::error!("the Raft log has failed; stopping this coordinator: {failed}");
     *inner.machine.stopped.lock() = failed;
     if let Err(error) = inner.raft.shutdown().await {
         tracing::warn!("Raft did not shut down cleanly: {error}");
@@ -82,7 +82,10 @@ async fn disk(inner: &Inner, memory: &mut Memory) {
     if let Some(to) = successor {
         tracing::warn!(%to, "the leader cannot write its Raft log; transferring leadership");
         if let Err(error) = inner.raft.trigger().transfer_leader(to.0).await {
-            tracing::warn!("could not transfer leadership: {error}");
+            tracing::warn!(
+                "this coordinator cannot write its Raft log, and could not transfer leadership to \
+                 another coordinator: {error}"
+            );
         }
     }
 }
@@ -101,7 +104,10 @@ async fn compact(inner: &Inner, memory: &mut Memory) {
     if due && !asked {
         memory.snapshot_asked = Some((Instant::now(), snapshot));
         if let Err(error) = inner.raft.trigger().snapshot().await {
-            tracing::warn!("cannot start a Raft snapshot: {error}");
+            tracing::warn!(
+                "cannot start a Raft snapshot, which is needed to remove old Raft log entries \
+                 from disk: {error}"
+            );
         }
     } else if !due {
         memory.snapshot_asked = None;
@@ -118,7 +124,9 @@ async fn compact(inner: &Inner, memory: &mut Memory) {
     if target.is_some() && target > memory.purged {
         memory.purged = target;
         if let Err(error) = inner.raft.trigger().purge_log(target.unwrap_or(0)).await {
-            tracing::warn!("cannot purge the Raft log: {error}");
+            tracing::warn!(
+                "cannot remove old entries from the Raft log to free disk space: {error}"
+            );
         }
     }
 }
@@ -143,8 +151,10 @@ async fn joint(inner: &Inner, memory: &mut Memory) {
     let Ok(_guard) = inner.membership.try_lock() else { return };
     memory.joint_since = None;
     match inner.finish_joint_locked().await {
-        Ok(()) => tracing::info!("finished an interrupted membership change"),
-        Err(error) => tracing::warn!("cannot finish an interrupted membership change: {error}"),
+        Ok(()) => tracing::info!("finished an interrupted change to the list of coordinators"),
+        Err(error) => tracing::warn!(
+            "cannot finish an interrupted change to the list of coordinators: {error}"
+        ),
     }
 }
 

@@ -181,7 +181,8 @@ impl Consensus {
         let live = self.inner.live_of(&rest, need).await;
         if live < need {
             return refuse(format!(
-                "without coordinator {id}, {need} of {} voters are needed, but only {live} answer",
+                "without coordinator {id}, a majority would need {need} of {} voters, but only \
+                 {live} are reachable",
                 rest.len()
             ));
         }
@@ -220,7 +221,12 @@ impl Consensus {
                 self.inner.live_of(&others.collect::<Vec<_>>(), 1).await;
                 match self.inner.best_successor() {
                     Some(to) => to,
-                    None => return refuse("no other voter answers".into()),
+                    None => {
+                        return refuse(
+                            "leadership cannot be transferred, because no other voter answers"
+                                .into(),
+                        );
+                    }
                 }
             }
         };
@@ -229,7 +235,8 @@ impl Consensus {
         match tokio::time::timeout(limit, self.inner.hand_over(to)).await {
             Ok(result) => result,
             Err(_) => refuse(format!(
-                "coordinator {to} has not taken over within {limit:?}, but may still do so"
+                "coordinator {to} has not taken over as leader within {limit:?}, but may still do \
+                 so"
             )),
         }
     }
@@ -363,7 +370,7 @@ impl Inner {
             Ok(()) => Ok(()),
             Err(_) => {
                 let behind = last.saturating_sub(matched());
-                refuse(format!("coordinator {to} is {behind} entries behind"))
+                refuse(format!("coordinator {to} is {behind} entries behind the leader's Raft log"))
             }
         }
     }

@@ -13,7 +13,12 @@ pub fn raise_limit(enough: u64) -> usize {
     if limit.current.is_some_and(|soft| soft < wanted) {
         let raised = Rlimit { current: Some(wanted), maximum: limit.maximum };
         if let Err(error) = setrlimit(Resource::Nofile, raised) {
-            tracing::warn!(%error, limit = limit.current, "cannot raise the limit on open files");
+            tracing::warn!(
+                %error,
+                limit = limit.current,
+                "cannot raise the limit on open files, so fewer connections may be possible; \
+                 raise it with LimitNOFILE= in the systemd unit, or with `ulimit -n`"
+            );
         }
     }
     let now = getrlimit(Resource::Nofile).current;

@@ -67,7 +67,7 @@ pub async fn run(words: &[String], facts: &Value, timeout: Duration) -> Result<S
     match tokio::time::timeout(timeout, all).await {
         Ok((Ok(status), line, _)) if status.success() => Ok(line),
         Ok((Ok(status), _, why)) => Err(format!("{program} ended with {status}: {why}")),
-        Ok((Err(error), ..)) => Err(format!("{program} was lost: {error}")),
+        Ok((Err(error), ..)) => Err(format!("cannot get the exit status of {program}: {error}")),
         Err(_) => Err(format!("{program} did not end within {} ms", timeout.as_millis())),
     }
 }

@@ -11,6 +11,10 @@ pub(crate) const SOCKET: &str = "NOTIFY_SOCKET";
 /// PostgreSQL while no node answers.
 pub fn ready() {
     if let Err(error) = sd_notify::notify(&[NotifyState::Ready]) {
-        tracing::warn!(%error, "cannot notify systemd; the unit stays in the state activating");
+        tracing::warn!(
+            %error,
+            "cannot tell systemd that this process is ready; the unit stays in the state \
+             \"activating\""
+        );
     }
 }

@@ -322,8 +322,8 @@ impl NodeContext {
                 tracing::info!(
                     %node,
                     why,
-                    "cannot ask a coordinator to wake its idle agents; they may be treated as not \
-                     reporting"
+                    "cannot ask another coordinator to make its idle agents report now; those \
+                     agents may be treated as not reporting"
                 );
             });
         }
@@ -380,7 +380,7 @@ impl NodeContext {
                 tracing::debug!(
                     leader = %leader.node,
                     %status,
-                    "cannot relay agent reports to the leader"
+                    "cannot forward the agents' reports to the leading coordinator"
                 );
                 false
             }

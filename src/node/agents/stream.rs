@@ -329,7 +329,7 @@ impl Serving {
                 }
             }
             _ if self.accepted.is_none() => {
-                let why = "the agent has not registered its start on this connection";
+                let why = "the agent has not yet registered with the cluster on this connection";
                 let refused = status::refused("not_accepted", why, "register it first");
                 let outcome = Outcome::Refused(RefusedAsk::of(&refused));
                 return futures::future::ready((number, ask, outcome)).boxed();
@@ -446,8 +446,8 @@ impl Serving {
             return Err(Some(status::not_found("instance", &name)));
         };
         if !self.knows_sites && told.site.as_ref().is_some_and(|order| order.has_no_copy()) {
-            let why = "this site was declared lost, and this agent's release is too old to block \
-                       writes to the site's partitions";
+            let why = "this agent's site was declared lost, and the agent's release is too old \
+                 to block writes to the table partitions that the site owned";
             return Err(Some(status::refused("agent_too_old", why, "upgrade this agent")));
         }
         if self.told.as_ref().is_some_and(|before| same(before, &told)) {
@@ -521,8 +521,8 @@ fn outcome_of(ask: &Ask, reply: &Reply, agent: &Agent, state: &State) -> Outcome
         }
         _ => Outcome::Refused(RefusedAsk {
             rule: rule::NOT_READY.to_owned(),
-            why: "this coordinator has not yet applied the Raft log entry that registers the \
-                  agent's start"
+            why: "this coordinator has not caught up with the cluster yet, so it does not know \
+                 that this agent has registered"
                 .to_owned(),
             unknown: false,
             transient: true,

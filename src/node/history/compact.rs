@@ -31,7 +31,8 @@ pub(super) fn compact(store: Store, dir: &Path, wanted: u64) -> Result<(Store, b
     if let Err(error) = store.copy_to(&new, wanted).and_then(|()| wait_for_lock(&new, LOCK_WAIT)) {
         tracing::warn!(
             %error,
-            "cannot compact the audit log's store; deleting old records in place"
+            "cannot compact this coordinator's copy of the audit log; deleting the expired \
+             records without compacting"
         );
         let _ = fs::remove_dir_all(&new);
         return Ok((store, false));
@@ -41,7 +42,11 @@ pub(super) fn compact(store: Store, dir: &Path, wanted: u64) -> Result<(Store, b
     fs::rename(dir, old)?;
     finish(dir)?;
     let store = Store::open(dir)?;
-    tracing::info!(before_bytes, after_bytes = store.bytes(), "compacted the audit log's store");
+    tracing::info!(
+        before_bytes,
+        after_bytes = store.bytes(),
+        "compacted this coordinator's copy of the audit log"
+    );
     Ok((store, true))
 }
 

@@ -241,7 +241,11 @@ impl History {
         records.retain(asked);
         if records.len() < offered {
             let gap = format!("{} to {}", gap.first, gap.last);
-            tracing::warn!(gap, "fetched audit records failed verification; discarding them");
+            tracing::warn!(
+                gap,
+                "audit records fetched from another coordinator failed verification; discarding \
+                 them"
+            );
         }
         records.sort_by_key(|record| record.number);
         let count = records.len();

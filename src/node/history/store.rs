@@ -98,7 +98,10 @@ impl<T> Drop for ClosesGuarded<T> {
             Ok(())
         });
         if let Err(error) = closed {
-            tracing::warn!(%error, "the audit log's store did not close cleanly; continuing");
+            tracing::warn!(
+                %error,
+                "this coordinator's copy of the audit log did not close cleanly; continuing"
+            );
         }
     }
 }

@@ -209,7 +209,11 @@ impl Inner {
                 }
             }
             if let Some((number, None)) = bad {
-                tracing::warn!(number, "a stored audit record is damaged; fetching it again");
+                tracing::warn!(
+                    number,
+                    "a stored audit record is damaged; fetching it again from the other \
+                     coordinators"
+                );
                 if store.remove(number, number).is_ok() {
                     self.ranges.lock().remove(number, number);
                 }
@@ -266,7 +270,8 @@ impl Inner {
         if !bad.is_empty() {
             tracing::warn!(
                 count = bad.len(),
-                "stored audit records are damaged; fetching them again"
+                "stored audit records are damaged; fetching them again from the other \
+                 coordinators"
             );
         }
         if let Some(newest) = ranges.newest() {

@@ -76,7 +76,7 @@ impl Receiver {
             .name("notify".to_owned())
             .spawn(move || tell.send(receiver.send_blocking(&it, &setting)))
             .map_err(|error| format!("cannot start a thread: {error}"))?;
-        told.await.map_err(|_| "the HTTP client has panicked".to_owned())?
+        told.await.map_err(|_| "internal error: the HTTP client has panicked".to_owned())?
     }
 
     fn send_blocking(&self, notification: &Notification, setting: &Setting) -> Result<(), Failure> {

@@ -70,7 +70,10 @@ impl NodeContext {
     pub async fn hear_fitness_forever(self: Arc<Self>) {
         loop {
             if let Err(status) = self.hear_fitness().await {
-                tracing::debug!(%status, "cannot get the health of standbys from the leader");
+                tracing::debug!(
+                    %status,
+                    "cannot get the health of standbys from the leading coordinator; trying again"
+                );
             }
             tokio::time::sleep(AGAIN_AFTER).await;
         }

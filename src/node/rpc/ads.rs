@@ -93,7 +93,8 @@ impl Source for AdsSource {
                     kind = kind.as_str(),
                     version,
                     why,
-                    "a router rejected an xDS update"
+                    "a router (an xDS client, such as Envoy) rejected a routing update, and may \
+                     still use outdated routes"
                 );
                 self.0.metrics.route_refusals.get_or_create(&Kind { kind: kind.as_str() }).inc();
                 for following in following.values() {
@@ -105,7 +106,8 @@ impl Source for AdsSource {
                 tracing::debug!(
                     who = %caller.principal,
                     type_url,
-                    "a router asked for an unknown xDS resource type"
+                    "a router (an xDS client, such as Envoy) asked for a resource type that \
+                     Regent does not provide"
                 );
             }
             Note::LeftOut { name, unroutable } => {

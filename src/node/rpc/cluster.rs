@@ -254,8 +254,12 @@ impl ClusterService for ClusterHandler {
             let stamp = context.stamp(&state, 0);
             (stamp, state.cluster().name.clone(), Bytes::from(state.encode_snapshot()))
         });
-        let (stamp, cluster, data) =
-            encoded.await.map_err(|_| Status::internal("could not encode the cluster state"))?;
+        let (stamp, cluster, data) = encoded.await.map_err(|_| {
+            Status::internal(
+                "internal error: could not encode the cluster state for the backup; see the \
+                 coordinator's log",
+            )
+        })?;
         tracing::info!(
             who = %caller.principal,
             bytes = data.len(),

@@ -42,7 +42,9 @@ impl OperationHandler {
             let _turn = turn;
             examine(&context, term, &by, service.as_ref(), &request.after)
         });
-        answer.await.map_err(|_| Status::internal("the checks failed with an internal error"))?
+        answer.await.map_err(|_| {
+            Status::internal("the checks failed with an internal error; see the coordinator's log")
+        })?
     }
 }
 

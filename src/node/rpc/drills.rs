@@ -91,7 +91,9 @@ impl DrillService for DrillHandler {
             }
             preview
         });
-        answer.await.map(Response::new).map_err(|_| Status::internal("the simulation has failed"))
+        answer.await.map(Response::new).map_err(|_| {
+            Status::internal("internal error: the simulation has failed; see the coordinator's log")
+        })
     }
 
     async fn simulate(
@@ -109,7 +111,14 @@ impl DrillService for DrillHandler {
             let _turn = turn;
             simulate(&context, request.get_ref())
         });
-        answer.await.map_err(|_| Status::internal("the simulation has failed"))?.map(Response::new)
+        answer
+            .await
+            .map_err(|_| {
+                Status::internal(
+                    "internal error: the simulation has failed; see the coordinator's log",
+                )
+            })?
+            .map(Response::new)
     }
 
     async fn check_shutdown(
@@ -127,7 +136,14 @@ impl DrillService for DrillHandler {
             let _turn = turn;
             check_shutdown(&context, &caller.principal, request.get_ref())
         });
-        answer.await.map_err(|_| Status::internal("the simulation has failed"))?.map(Response::new)
+        answer
+            .await
+            .map_err(|_| {
+                Status::internal(
+                    "internal error: the simulation has failed; see the coordinator's log",
+                )
+            })?
+            .map(Response::new)
     }
 
     async fn begin_drill(

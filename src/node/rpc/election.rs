@@ -51,7 +51,8 @@ impl ElectionService for ElectionHandler {
         }) = command
         else {
             return Err(Status::internal(
-                "internal error: open_session produced an unexpected command",
+                "internal error: open_session produced an unexpected command; report this as a \
+                 bug",
             ));
         };
         let until = caller.until;
@@ -211,7 +212,11 @@ pub fn odd(reply: &Reply) -> Status {
     tracing::error!(
         reply = kind,
         revision = reply.revision().map(|it| it.0),
-        "bug: a command got a reply of the wrong kind; failing the call"
+        "internal error: a request got a reply of the wrong kind, so the client receives an \
+         error; report this as a bug"
     );
-    Status::internal("internal error: the cluster returned an unexpected reply")
+    Status::internal(
+        "internal error: the cluster returned an unexpected reply; the request may have taken \
+         effect. Report this as a bug",
+    )
 }

@@ -49,12 +49,16 @@ impl NodeContext {
         if status.is_leader {
             tracing::info!(
                 %node,
-                "a coordinator refuses connections; no longer waiting for the agent reports that \
-                 it relays"
+                "another coordinator appears to be down (connection refused); no longer waiting \
+                 for it to forward its agents' reports"
             );
             self.observations.relay_ended(node, self.clock.now());
         } else {
-            tracing::info!(%node, "the leader refuses connections; starting a Raft election");
+            tracing::info!(
+                %node,
+                "the leading coordinator appears to be down (connection refused); starting a Raft \
+                 election to choose a new leader"
+            );
             self.consensus.process_ended(node).await;
         }
     }

@@ -56,7 +56,7 @@ async fn propose(context: Arc<NodeContext>, from: NodeId, call: Call) -> Answer 
         tracing::error!(
             %from,
             bytes = entry.len(),
-            "a coordinator forwarded a Raft log entry that cannot be decoded"
+            "another coordinator forwarded a change that cannot be decoded; rejecting the change"
         );
         mux::failure(
             &Status::invalid_argument("the Raft log entry cannot be decoded"),

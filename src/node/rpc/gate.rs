@@ -256,7 +256,7 @@ impl Share {
         if of_connection + message > PER_CONNECTION * self.held.largest
             || of_certificate + message > PER_CERTIFICATE * self.held.largest
         {
-            let text = "too many large requests are still being received";
+            let text = "this coordinator is busy: too many large requests are still being received";
             return Err(status::overloaded(text, RETRY_AFTER));
         }
         *counts.of_connection.entry(self.connection).or_default() += message;

@@ -43,7 +43,7 @@ pub(super) fn reason(given: &str) -> Result<Reason, Status> {
     let given = text("reason", given)?;
     if given.trim().is_empty() {
         let fix = "give a reason; it is recorded in the audit log";
-        return Err(Invalid::new("reason", "it is empty", fix).into());
+        return Err(Invalid::new("reason", "it is empty or missing", fix).into());
     }
     Ok(given.into())
 }

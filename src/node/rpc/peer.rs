@@ -88,7 +88,12 @@ impl PeerService for PeerHandler {
             objection.unwrap_or_default()
         };
         if !refused.is_empty() {
-            tracing::warn!(node = hello.node, refused, "rejected a coordinator that is starting");
+            tracing::warn!(
+                node = hello.node,
+                refused,
+                "refused to accept another coordinator that is starting; the field `refused` \
+                 gives the reason"
+            );
         }
         let recorded = self.0.admission.recorded(NodeId(hello.node));
         let life = self.0.admission.life();

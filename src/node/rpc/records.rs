@@ -120,8 +120,8 @@ fn may_abort(state: &State, id: Revision, record: &OperationRecord) -> Result<()
         let why = format!("{} {id} has already ended: {}", record.kind, record.stage());
         let hint = match state.moves().get(&id).is_some_and(|row| row.closes) {
             true => {
-                "its zone or region is still closed to primaries; `regent failback` or \
-                 `regent moves abort` reopens it"
+                "the zone or region that the operation moved primaries out of is still closed to \
+                 primaries; `regent failback` or `regent moves abort` reopens it"
             }
             false => "see `regent operations list --open`",
         };

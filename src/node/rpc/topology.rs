@@ -332,7 +332,7 @@ impl TopologyService for TopologyHandler {
         let reason = text("reason", &request.reason)?;
         if reason.trim().is_empty() {
             let fix = "explain why it is safe to continue; the reason is recorded in the audit log";
-            return Err(Invalid::new("reason", "it is empty", fix).into());
+            return Err(Invalid::new("reason", "it is empty or missing", fix).into());
         }
         let service = service_name("service", &request.service)?;
         let command =
@@ -352,7 +352,7 @@ impl TopologyService for TopologyHandler {
         if reason.trim().is_empty() {
             let fix = "explain how you know that the host is lost; the reason is recorded in the \
                        audit log";
-            return Err(Invalid::new("reason", "it is empty", fix).into());
+            return Err(Invalid::new("reason", "it is empty or missing", fix).into());
         }
         let service = service_name("service", &request.service)?;
         let instance = instance_name("instance", &request.instance)?;

@@ -173,9 +173,10 @@ impl Shared {
         for (chunk, answer) in merged.chunks(MAX_RENEWALS_PER_ENTRY).zip(answers) {
             let answer = match answer {
                 Ok(got) if got.len() == chunk.len() => Ok(got),
-                Ok(got) => {
-                    Err(RenewError::Unknown(format!("unexpected number of results: {}", got.len())))
-                }
+                Ok(got) => Err(RenewError::Unknown(format!(
+                    "internal error: unexpected number of lease renewal results: {}",
+                    got.len()
+                ))),
                 Err(error) => Err(error),
             };
             for (at, Merged { of, older, .. }) in chunk.iter().enumerate() {

@@ -93,7 +93,8 @@ impl SnapshotDir {
             tracing::warn!(
                 %error,
                 dir = %self.dir.display(),
-                "could not remove an old Raft snapshot"
+                "could not remove an old Raft snapshot; it uses disk space until the next \
+                 snapshot, when removal is tried again"
             );
         }
         Ok(())

@@ -22,8 +22,8 @@ fn in_a_life(
 ) -> Result<Response<v1::OpenSessionResponse>, Status> {
     if opened.get_ref().stamp.is_none_or(|stamp| stamp.incarnation == 0) {
         return Err(Status::unavailable(
-            "the coordinator did not report the cluster's generation, because it has not caught \
-             up yet",
+            "the coordinator has not caught up with the cluster yet, so it did not report the \
+             cluster's generation (which changes with every restore)",
         ));
     }
     Ok(opened)

@@ -43,7 +43,8 @@ impl Resignation {
             tracing::debug!(
                 election = %self.election,
                 %error,
-                "cannot withdraw an abandoned candidacy from its election"
+                "cannot withdraw this client from a leader election that the application no \
+                 longer takes part in"
             );
             if !error.is_transient() {
                 return;

@@ -119,7 +119,11 @@ pub fn directive_in(field: &str, directive: v1::Directive) -> Result<Directive, 
             Order::Lead { set: set_in(&at("lead.set"), set)? }
         }
         Some(O::Lead(v1::Lead { set: None })) => {
-            return Err(Invalid::new(at("lead.set"), "it is not set", "specify the sync set"));
+            return Err(Invalid::new(
+                at("lead.set"),
+                "it is not set",
+                "specify the set of synchronous standbys",
+            ));
         }
         Some(O::Follow(v1::Follow { upstream })) => {
             Order::Follow { upstream: instance_name(&at("follow.upstream"), &upstream)? }
@@ -193,7 +197,7 @@ pub fn receipt_in(
         Invalid::new(
             format!("{field}.proof"),
             "it is not set or not known",
-            "specify what it confirms",
+            "specify which kind of fencing this confirmation reports",
         )
     })?;
     Ok(Receipt {
@@ -250,7 +254,11 @@ pub fn start_out(start: &AgentStart) -> v1::AgentStart {
 /// [`Invalid`] names the field.
 pub fn start_in(field: &str, start: Option<v1::AgentStart>) -> Result<AgentStart, Invalid> {
     let Some(start) = start else {
-        return Err(Invalid::new(field, "it is not set", "specify the agent's start"));
+        return Err(Invalid::new(
+            field,
+            "it is not set",
+            "send the details that the agent registers when it starts",
+        ));
     };
     let data = start.data.map(data_in);
     Ok(AgentStart {

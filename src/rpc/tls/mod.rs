@@ -254,7 +254,11 @@ impl Tls {
             tokio::time::sleep(every).await;
             let this = Arc::clone(&self);
             if let Err(error) = tokio::task::spawn_blocking(move || this.reload()).await {
-                tracing::error!(%error, "cannot check the certificate files for changes");
+                tracing::error!(
+                    %error,
+                    "internal error while checking the certificate files for changes; the current \
+                     certificates stay in use"
+                );
             }
             let problem = self.problem();
             if let Some(problem) = problem.as_ref().filter(|_| problem != logged) {

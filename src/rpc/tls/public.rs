@@ -63,8 +63,9 @@ impl PublicTls {
         &self,
         stream: S,
     ) -> io::Result<impl AsyncRead + AsyncWrite + Unpin + use<S>> {
-        let config =
-            self.fresh().ok_or_else(|| io::Error::other("the port has no usable certificate"))?;
+        let config = self
+            .fresh()
+            .ok_or_else(|| io::Error::other("this port has no usable TLS certificate"))?;
         TlsAcceptor::from(config).accept(stream).await
     }
 
@@ -77,7 +78,8 @@ impl PublicTls {
                 Err(error) => {
                     tracing::warn!(
                         %error,
-                        "the port's new certificate is unusable; keeping the last good one"
+                        "the new TLS certificate for this port is unusable; the last good \
+                         certificate stays in use"
                     );
                 }
             }

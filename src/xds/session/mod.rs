@@ -117,13 +117,20 @@ pub enum Refusal {
     #[error(transparent)]
     Node(#[from] Unreadable),
     /// Too many names of one kind.
-    #[error("{have} resources of one type were requested, and the maximum is {MAX_NAMES}")]
+    #[error(
+        "the xDS client requested {have} resources of one type, and the maximum is {MAX_NAMES}; \
+         subscribe to fewer services"
+    )]
     TooMany {
         /// How many.
         have: usize,
     },
     /// No resource has a name this long.
-    #[error("a resource name is {have} bytes long, and the maximum is {MAX_NAME_BYTES}")]
+    #[error(
+        "the xDS client requested a resource (a listener, cluster or endpoint list) whose name is \
+         {have} bytes long, and the maximum is {MAX_NAME_BYTES}; correct the name in the client's \
+         configuration"
+    )]
     LongName {
         /// How long.
         have: usize,
