@@ -303,7 +303,7 @@ impl Node {
             match tokio::time::timeout(TRANSFER_TIMEOUT, handed).await {
                 Ok(Ok(to)) => tracing::info!(%to, "transferred Raft leadership"),
                 Ok(Err(error)) => {
-                    tracing::warn!(%error, "could not transfer Raft leadership; stopping anyway")
+                    tracing::warn!(%error, "could not transfer Raft leadership; stopping anyway");
                 }
                 Err(_) => tracing::warn!("the Raft leadership transfer timed out; stopping anyway"),
             }
