@@ -218,8 +218,8 @@ pub(crate) async fn report_new_timelines(
     }
     let Ok(Ok(found)) = timeout(SURVEY_WITHIN, engine.survey_archive()).await else {
         tracing::warn!(
-            "the archive contains a later timeline, but listing the archive failed; continuing \
-             the switchover"
+            "the WAL archive contains a later timeline than this server's, but the archive cannot \
+             be listed to check it; continuing the switchover"
         );
         return;
     };

@@ -49,7 +49,11 @@ impl Tools {
             if let Err(error) =
                 self.engine.restream(&self.upstream(name)?, &line, &self.guard).await
             {
-                tracing::warn!(%error, "cannot update this standby's replication settings");
+                tracing::warn!(
+                    %error,
+                    "cannot update this standby's replication settings for its upstream server; \
+                     replication may stay interrupted"
+                );
             }
             Ok(())
         };
@@ -104,7 +108,11 @@ impl Tools {
                     "{name} no longer has the WAL starting at {from}, so this instance must be \
                      cloned again"
                 );
-                tracing::warn!(why, "this standby cannot catch up by streaming");
+                tracing::warn!(
+                    why,
+                    "this standby cannot catch up by streaming from its upstream server; it must \
+                     be cloned again"
+                );
                 return Ok(Done::NeedsClone(why));
             }
             Relation::OtherCluster { found, wanted } => {
@@ -140,7 +148,8 @@ impl Tools {
             lost = lost.count,
             from = %lost.from,
             to = %lost.to,
-            "rewound this instance; its diverged WAL was saved first"
+            "rewound this instance with pg_rewind so that it can follow the primary; the WAL that \
+             only this instance had was saved first"
         );
         Ok(Done::Rewound(generation.0))
     }

@@ -104,7 +104,8 @@ impl Agent {
             // Only a new start of the agent can find out what became of the server (E2).
             News::Lost => {
                 tracing::error!(
-                    "the fencer has exited, which also stops PostgreSQL; the agent is exiting"
+                    "Regent's watchdog process (the fencer) has exited, which also stops \
+                     PostgreSQL; the agent is exiting"
                 );
                 Err(StartError::FencerGone)
             }

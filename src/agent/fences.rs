@@ -58,7 +58,8 @@ impl Fences {
             if error.kind() != std::io::ErrorKind::NotFound {
                 tracing::warn!(
                     %error,
-                    "cannot read the saved duration of the slowest fencing; starting without it"
+                    "cannot read the saved statistic of the slowest fencing (killing the server); \
+                     the agent starts without that statistic"
                 );
             }
             String::new()
@@ -83,7 +84,8 @@ impl Fences {
                 ?took,
                 ?budget,
                 %by,
-                "fencing (killing the server) took longer than fence_budget_ms"
+                "fencing (killing the server) took longer than fence_budget_ms, the time allowed \
+                 for it; check this host's load and disk, or raise the setting"
             );
         } else if took * TIMES > budget {
             let fix = "raise fence_budget_ms";
@@ -93,7 +95,8 @@ impl Fences {
                 ?budget,
                 %by,
                 fix,
-                "fencing (killing the server) took more than half of fence_budget_ms"
+                "fencing (killing the server) took more than half of fence_budget_ms, the time \
+                 allowed for it; check this host's load and disk"
             );
         } else {
             tracing::info!(
@@ -123,8 +126,8 @@ impl Fences {
             if let Err(error) = regent_fencer::replace(&fences.dir, FILE, text.as_bytes()) {
                 tracing::warn!(
                     %error,
-                    "cannot save the duration of the slowest fencing; the value will be lost when \
-                     the agent restarts"
+                    "cannot save the statistic of the slowest fencing (killing the server); the \
+                     value will be lost when the agent restarts"
                 );
             }
         };

@@ -59,7 +59,11 @@ impl Checker {
             }
             Err(error) => {
                 if !std::mem::replace(&mut self.is_unchecked, true) {
-                    tracing::warn!(%error, "cannot check the databases; keeping the last result");
+                    tracing::warn!(
+                        %error,
+                        "cannot run the periodic health check of the databases; the agent keeps \
+                         reporting the previous result"
+                    );
                 }
             }
         }

@@ -24,7 +24,8 @@ impl Lapse {
             let why = "neither the agent nor the fencer got CPU time before the deadline";
             tracing::error!(
                 why,
-                "the fencer's deadline passed, so the kernel killed the fencer and PostgreSQL"
+                "Regent's watchdog process (the fencer) did not act by its deadline for stopping \
+                 the server, so the kernel killed the fencer and PostgreSQL"
             );
         }
     }

@@ -27,13 +27,15 @@ pub(crate) fn log(notice: Notice) {
             tracing::error!(error, "cannot write the agent's state file (`notebook`); {so}");
         }
         Notice::MakesRoom => {
-            tracing::warn!("another instance is about to become primary; killing the server");
+            tracing::warn!(
+                "another instance is about to become primary; killing the server on this instance"
+            );
         }
         Notice::Latched(why) => {
             tracing::info!(
                 why,
-                "this primary can no longer rely on its standbys' acknowledgements to keep \
-                 accepting writes; the coordinators must confirm its lease first"
+                "from now on, this primary needs the coordinators to confirm its lease to keep \
+                 accepting writes; acknowledgements from its standbys are no longer enough"
             );
         }
         Notice::Paused(pause) => {
@@ -45,12 +47,13 @@ pub(crate) fn log(notice: Notice) {
         }
         Notice::Grace => tracing::warn!(
             seconds = AGENT_GRACE_MS / 1_000,
-            "the primary's agent is stopping; the fencer will kill the server unless the agent \
-             restarts within the grace period"
+            "the primary's agent is stopping; Regent's watchdog process (the fencer) will kill \
+             the server unless the agent restarts within the grace period"
         ),
         Notice::ContinuesFromRecord => {
             tracing::info!(
-                "using this primary's locally stored policy until a coordinator answers"
+                "no coordinator has answered yet; until one does, this primary uses the copy of \
+                 the service's policy that is stored on this host"
             );
         }
         Notice::Drilled(Fault::Kill) => {
@@ -103,16 +106,22 @@ pub(crate) fn log(notice: Notice) {
         ),
         Notice::CommitsLowered => {
             tracing::warn!(
-                "the server's configuration lowers synchronous_commit; removing that value"
+                "the server's configuration sets synchronous_commit so low that a failover could \
+                 lose commits; removing that setting"
             );
         }
         Notice::WitnessesLate(witnesses) => tracing::warn!(
             witnesses,
-            "no coordinator is renewing the lease, and witness standbys have not flushed the \
-             recent WAL; the primary will stop unless they catch up"
+            "no coordinator is renewing this primary's lease, and the standbys whose \
+             acknowledgements let it run without one (witnesses) have not flushed the recent WAL; \
+             the primary will stop unless they catch up"
         ),
         Notice::SessionsUnseen(why) => {
-            tracing::warn!(why, "cannot reliably detect sessions that lower synchronous_commit");
+            tracing::warn!(
+                why,
+                "cannot reliably detect sessions that lower synchronous_commit; commits of such \
+                 sessions could be lost in a failover"
+            );
         }
         Notice::Checkpointed(operation) => {
             tracing::info!(%operation, "prepared for the announced switchover");
@@ -123,7 +132,12 @@ pub(crate) fn log(notice: Notice) {
 /// A clone and a declared delay are ordinary work, so they are no warnings.
 fn log_condition(condition: ConditionKind, why: Option<String>) {
     match (condition, why) {
-        (_, None) => tracing::info!(%condition, "a problem of this instance has cleared"),
+        (_, None) => {
+            tracing::info!(
+                %condition,
+                "a problem that was reported earlier for this instance has cleared"
+            )
+        }
         (ConditionKind::Copying, Some(why)) => {
             tracing::info!(%condition, why, "a clone is in progress");
         }

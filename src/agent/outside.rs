@@ -79,7 +79,8 @@ async fn probe(
         {
             tracing::warn!(
                 %error,
-                "cannot switch to Regent's own database roles after the takeover; trying again"
+                "after taking over from the external primary, the agent cannot switch its logins \
+                 to Regent's own database roles; trying again"
             );
         }
         let pause = match (now.begun, now.is_settled) {
@@ -114,7 +115,8 @@ async fn read_ends(
         let is_shut_down = engine.ends_with_shutdown(end).await.unwrap_or_else(|error| {
             tracing::warn!(
                 %error,
-                "cannot read the last WAL record, so the takeover will report possible data loss"
+                "cannot read the last WAL record, so the takeover from the external primary will \
+                 report possible data loss"
             );
             false
         });

@@ -42,7 +42,11 @@ pub(crate) fn record(host: &Host) {
         return;
     }
     if let Err(error) = Atomic::PRIVATE.replace(&path, text.as_bytes()) {
-        tracing::warn!(%error, "cannot record which instance owns state_dir");
+        tracing::warn!(
+            %error,
+            "cannot write this instance's name into state_dir, so Regent may not notice if \
+             another instance uses the same directory"
+        );
     }
 }
 

@@ -148,7 +148,8 @@ impl Held {
                     tracing::info!(
                         %error,
                         address,
-                        "cannot open a session for pings; probing the primary with new connections"
+                        "cannot open a persistent session to check that the primary is alive; \
+                         opening a new connection for each check instead"
                     );
                 }
                 self.failed = Some(Instant::now());

@@ -58,7 +58,11 @@ pub async fn checkpoint(
                 }
             }
             Err(error) => {
-                tracing::warn!(%error, %operation, "the checkpoint for a switchover failed");
+                tracing::warn!(
+                    %error,
+                    %operation,
+                    "the checkpoint that prepares a switchover failed; trying again"
+                );
                 tokio::time::sleep(PAUSE).await;
             }
         }

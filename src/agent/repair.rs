@@ -103,8 +103,8 @@ pub(crate) async fn serve(
             // The leader makes an audit record of the condition. Without nodes, this line is the only record.
             tracing::warn!(
                 role,
-                "an operator has allowed a superuser to log in while the primary is closed to \
-                 clients"
+                "an operator has allowed a superuser to log in on this host while Regent blocks \
+                 all other client logins to this primary"
             );
             tell(Some(format!("{role} may log in on this host, although the primary is closed")));
         }

@@ -45,7 +45,11 @@ pub async fn bound(
             let failure = look(engine.as_ref(), &mut watch).await.err();
             let problem = failure.map(|it| chain("slots", &it)).unwrap_or_default();
             if problem != said && !problem.is_empty() {
-                tracing::warn!(problem, "cannot keep replication slots from filling the disk");
+                tracing::warn!(
+                    problem,
+                    "the check that keeps replication slots from filling the disk has failed and \
+                     will be repeated; watch the free space for WAL"
+                );
             }
             said = problem;
         }

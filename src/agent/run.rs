@@ -195,7 +195,10 @@ impl Agent {
         match stop.await {
             Ok(()) => tracing::info!("the server and the fencer have stopped"),
             Err(error) => {
-                tracing::warn!(%error, "the server or the fencer did not stop cleanly")
+                tracing::warn!(
+                    %error,
+                    "the server or Regent's watchdog process (the fencer) did not stop cleanly"
+                )
             }
         }
     }

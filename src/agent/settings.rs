@@ -130,8 +130,9 @@ impl Tools {
             {
                 tracing::warn!(
                     %error,
-                    "cannot log in to the primary to take the restart lock; restarting anyway, \
-                     because the coordinators gave permission to stop"
+                    "cannot log in to the primary to take the lock that makes standbys restart \
+                     one at a time; restarting this standby anyway, because the coordinators \
+                     allowed it to stop"
                 );
                 Box::new(())
             }
@@ -165,8 +166,8 @@ impl Tools {
             Err(error @ ChangeError::SettingsTooLow(_)) => {
                 tracing::warn!(
                     %error,
-                    "WAL replay needs the primary's higher settings; killing PostgreSQL to \
-                     restart it with them"
+                    "this standby cannot replay WAL while some of its settings are lower than the \
+                     primary's; killing PostgreSQL to restart it with the primary's values"
                 );
                 self.kill().await
             }

@@ -353,6 +353,7 @@ async fn adopt(known: &mut Local, guard: &Guard, book: &Notebook, engine: &dyn E
     }
     tracing::info!(
         led = %book.led,
-        "PostgreSQL is already running under the fencer; the agent resumes supervising it"
+        "PostgreSQL is already running under Regent's watchdog process (the fencer); the agent \
+         resumes supervising it"
     );
 }

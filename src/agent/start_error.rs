@@ -14,7 +14,7 @@ pub enum StartError {
     #[error(transparent)]
     Guard(#[from] GuardError),
     /// The notebook. Without it the agent does not know what it promised.
-    #[error("the state directory cannot be used")]
+    #[error("cannot read or write the agent's files in state_dir")]
     Notes(#[source] std::io::Error),
     /// The certificates or the addresses of the nodes.
     #[error("{0}")]
@@ -24,7 +24,8 @@ pub enum StartError {
     Engine(String),
     /// The fencer ended, and what it guarded with it: start the agent again.
     #[error(
-        "the fencer has exited; when the agent restarts, it will check what happened to PostgreSQL"
+        "Regent's watchdog process (the fencer) has exited; when the agent restarts, it will \
+         check what happened to PostgreSQL"
     )]
     FencerGone,
     /// A cutover has replaced the data directory. The caller starts the agent again at once.

@@ -288,7 +288,8 @@ impl Tools {
         let clean = clean.unwrap_or_else(|error| {
             tracing::warn!(
                 %error,
-                "cannot read the end of the WAL after the shutdown; trying again later"
+                "cannot read the final WAL position after shutting down PostgreSQL; trying again \
+                 later"
             );
             None
         });
@@ -303,7 +304,11 @@ impl Tools {
         match self.engine.checkpoint(SHUTDOWN).await {
             // The checkpoint only shortens the stop, and the restart may be the cure.
             Err(error @ (SqlError::Connect(_) | SqlError::NoPassword(_))) => {
-                tracing::warn!(%error, "cannot log in for a checkpoint; stopping the primary without it");
+                tracing::warn!(
+                    %error,
+                    "cannot log in to run a checkpoint before the shutdown; stopping the primary \
+                     without that checkpoint"
+                );
             }
             done => done.map_err(failed("checkpoint"))?,
         }
@@ -417,8 +422,8 @@ impl Tools {
         {
             tracing::warn!(
                 upstream = %name,
-                "this standby has WAL that its new upstream server does not have; not streaming \
-                 from that server"
+                "this standby has diverged: it has WAL that its new upstream server does not \
+                 have, so it does not start streaming from that server"
             );
             return Ok(Done::Compared { has_diverged: true });
         }
@@ -535,7 +540,8 @@ impl Tools {
                 value,
                 role,
                 database,
-                "a role or database lowers synchronous_commit; refusing its logins"
+                "a role or database is configured with a synchronous_commit so low that a \
+                 failover could lose commits; refusing logins for that role or database"
             );
         }
         for one in &ended {
@@ -563,8 +569,8 @@ impl Tools {
             Err(error) => {
                 tracing::warn!(
                     %error,
-                    "cannot disconnect read sessions before the promotion; killing PostgreSQL to \
-                     start it again closed to clients"
+                    "cannot disconnect this standby's read sessions before promoting it; killing \
+                     PostgreSQL and restarting it with client logins blocked"
                 );
                 self.kill().await
             }

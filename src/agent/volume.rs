@@ -36,8 +36,8 @@ pub(crate) fn bind(state_dir: &Path, id: &str, notes: &mut Notes) -> io::Result<
             tracing::error!(
                 original,
                 volume = id,
-                "this volume is a copy and may be missing acknowledged commits; reporting it to \
-                 the coordinators as a different disk"
+                "this volume is a copy of the instance's original volume, and may be missing \
+                 acknowledged commits; reporting it to the coordinators as a different disk"
             );
             // The notebook comes first: after a crash in between, the next start still finds a copy.
             notes.change(|book| book.disk = rand::random_range(1..=u64::MAX))?;
@@ -66,8 +66,21 @@ fn repair(data_dir: &Path, state_dir: &Path) {
         let changed = fs::set_permissions(&dir, fs::Permissions::from_mode(0o700));
         let dir = dir.display();
         match changed {
-            Ok(()) => tracing::info!(%dir, "a directory had mode 2770; changed it to 700"),
-            Err(error) => tracing::warn!(%dir, %error, "cannot change a directory's mode to 700"),
+            Ok(()) => {
+                tracing::info!(
+                    %dir,
+                    "changed the permissions of one of this instance's directories from 2770 to \
+                     700 (owner only)"
+                )
+            }
+            Err(error) => {
+                tracing::warn!(
+                    %dir,
+                    %error,
+                    "cannot change a directory's permissions from 2770 to 700; PostgreSQL will \
+                     not start if its data directory is group-writable"
+                )
+            }
         }
     }
 }

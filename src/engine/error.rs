@@ -92,8 +92,8 @@ pub enum DiskError {
     TimelineMade(u32),
     /// The timeline to begin is so high that no instance can have come near it: a report was wrong.
     #[error(
-        "refusing to start timeline {least}: it is implausibly far ahead of this instance's \
-         timeline {own}"
+        "refusing to promote this instance onto timeline {least}: that number is implausibly far \
+         ahead of its current timeline {own}"
     )]
     TimelineFar {
         /// The newest one here.
@@ -225,7 +225,10 @@ pub enum ChangeError {
     #[error("the server is in recovery")]
     InRecovery,
     /// Clients could get in before the epoch is written.
-    #[error("cannot promote this instance while it accepts client connections")]
+    #[error(
+        "cannot promote this instance yet: Regent must block client logins during a promotion, \
+         and they are still allowed"
+    )]
     ClientsOpen,
     /// The server has paused replay, and would end if that was resumed: it must be started again, with
     /// higher settings.
@@ -250,8 +253,8 @@ pub enum ChangeError {
     },
     /// The server still follows an upstream.
     #[error(
-        "the standby is still configured to stream from an upstream server; it must be detached \
-         first"
+        "cannot continue while the standby is still configured to stream from an upstream server; \
+         Regent must stop its replication first"
     )]
     NotDetached,
 }
@@ -306,9 +309,9 @@ pub enum RebuildError {
     },
     /// The copy fits only if the old one goes first, and that may be the last one beside the source.
     #[error(
-        "the clone needs {needs_mib} MiB, but only {free_mib} MiB are free. The old data in {} \
-         would have to be deleted first, and no other standby has the data; free up space, or \
-         allow the deletion with `regent reinit SERVICE INSTANCE --discard`", dir.display()
+        "the clone needs {needs_mib} MiB, but only {free_mib} MiB are free. This instance's \
+         existing data in {} would have to be deleted first, and no other standby has the data; \
+         free up space, or allow the deletion with `regent reinit SERVICE INSTANCE --discard`", dir.display()
     )]
     LastCopy {
         /// The data directory.

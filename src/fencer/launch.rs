@@ -42,7 +42,7 @@ pub enum LaunchError {
         source: io::Error,
     },
     /// The init said why.
-    #[error("the init did not begin: {0}")]
+    #[error("Regent's watchdog process (the fencer) failed to initialize: {0}")]
     Init(String),
 }
 

@@ -92,10 +92,16 @@ impl Receipt {
 #[derive(Debug, thiserror::Error)]
 pub enum ReceiptError {
     /// The file is there but cannot be read.
-    #[error("cannot read the record of the last server stop")]
+    #[error(
+        "cannot read the record of the last server stop (the file `receipt` in the state \
+         directory)"
+    )]
     Read(#[source] std::io::Error),
     /// It is not a receipt.
-    #[error("the record of the last server stop is damaged")]
+    #[error(
+        "the record of the last server stop (the file `receipt` in the state directory) is \
+         damaged"
+    )]
     Damaged(#[source] serde_json::Error),
 }
 

@@ -202,7 +202,8 @@ impl Driven {
                 let clean = self.drain(known).await.inspect_err(|error| {
                     tracing::warn!(
                         %error,
-                        "cannot read the primary's final replication position; killing the primary"
+                        "cannot read the primary's final replication position while shutting it \
+                         down; killing the primary without that position"
                     );
                 });
                 let is_proven = process.stop(Duration::ZERO).await.map_err(failed("stopping"))?;
@@ -287,7 +288,12 @@ impl Driven {
         if error.is_answered() || matches!(error, CallError::NotSent) {
             return Err(failed(call)(error));
         }
-        tracing::warn!(call, %error, "the driver did not answer; killing the server");
+        tracing::warn!(
+            call,
+            %error,
+            "the driver (the program through which Regent controls the server) did not answer; \
+             killing the server"
+        );
         self.process.take(&Step::Kill).await
     }
 
@@ -305,14 +311,19 @@ impl Driven {
         }
         let wanted = u32::try_from(seen.streams.len()).unwrap_or(u32::MAX);
         let reached = self.driver.sync(wanted, SYNC_WITHIN).await.unwrap_or_else(|error| {
-            tracing::warn!(%error, "the driver cannot wait for the standbys; counting none as confirmed");
+            tracing::warn!(
+                %error,
+                "the database engine's driver failed to wait for the standbys to confirm the \
+                 primary's last write; assuming that no standby has it"
+            );
             0
         });
         if reached < wanted {
             tracing::warn!(
                 reached,
                 wanted,
-                "not all standbys have confirmed the last write; stopping the primary"
+                "not all standbys have confirmed the primary's last write; stopping the primary \
+                 anyway"
             );
         }
         Ok(end)

@@ -54,7 +54,8 @@ pub(crate) async fn assemble(
             known.data = Data::Present(OnDisk::Primary);
         }
         tracing::info!(
-            "the server is already running under the fencer; the agent resumes supervising it"
+            "the server is already running under Regent's watchdog process (the fencer); the \
+             agent resumes supervising it"
         );
     }
     let (beat, page, reports) = (frame.beat.clone(), frame.page.clone(), frame.reports.clone());

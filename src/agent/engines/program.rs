@@ -136,8 +136,8 @@ impl Program {
                         why,
                         count,
                         limit = check_failures,
-                        "the health check failed; the program is killed when the count of \
-                         failures reaches the limit"
+                        "the program's health check failed; Regent kills the program if the \
+                         number of failures reaches the configured limit"
                     );
                 }
                 (Err(why), None) if why != said => {

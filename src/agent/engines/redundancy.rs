@@ -49,8 +49,8 @@ impl Redundancy {
         if let Ok(Err(error)) = written {
             tracing::warn!(
                 %error,
-                "cannot record which epoch this standby follows; after a restart it may save an \
-                 unnecessary copy of its data"
+                "cannot record on disk which primary (epoch) this standby follows; after a \
+                 restart, the standby may save an unnecessary backup copy of its data"
             );
         }
     }

@@ -104,8 +104,8 @@ pub(super) fn find_or_launch(
 pub(super) fn warn_of_differences(status: &Status, pid: i32, options: &GuardOptions) {
     if is_without_keeper(status) {
         tracing::warn!(
-            "the kernel does not enforce the running fencer's deadline if the fencer hangs; run \
-             `regent restart` to replace the fencer"
+            "if Regent's watchdog process (the fencer) hangs, the kernel will not kill the server \
+             when its lease expires; run `regent restart` to replace the fencer"
         );
     }
     let watchdog = fed_by(pid);
@@ -113,14 +113,15 @@ pub(super) fn warn_of_differences(status: &Status, pid: i32, options: &GuardOpti
         tracing::warn!(
             fed = watchdog_text(watchdog.as_ref()),
             configured = watchdog_text(options.watchdog.as_ref()),
-            "the running fencer's watchdog settings differ from the configuration; the old \
-             settings apply until `regent restart` replaces the fencer"
+            "the watchdog device settings have changed, but the fencer (Regent's process that \
+             supervises the server) still uses the old ones; run `regent restart` to apply the \
+             change"
         );
     }
     if has_other_user(pid, options) {
         tracing::warn!(
-            "the running fencer still uses the old run_as; run `regent restart` to replace the \
-             fencer"
+            "run_as has changed, but Regent's watchdog process (the fencer) still uses the old \
+             user; run `regent restart` to replace the fencer"
         );
     }
 }

@@ -39,17 +39,21 @@ pub enum GuardError {
     #[error(transparent)]
     Client(#[from] ClientError),
     /// It did not answer and everything was ended.
-    #[error("the fencer did not answer, so the agent sent SIGKILL to it and the server: {0}")]
+    #[error(
+        "Regent's watchdog process (the fencer) did not answer, so the agent sent SIGKILL to it \
+         and the server: {0}"
+    )]
     Ended(String),
     /// It took a first deadline, and the kernel does not hold one behind it yet (A3).
     #[error(
-        "the kernel does not enforce the deadline yet: the fencer's parent process is suspended \
-         or gets no CPU time"
+        "the kernel's timer that kills the server when its lease expires is not set yet, because \
+         the parent of Regent's watchdog process (the fencer) is suspended or gets no CPU time"
     )]
     NotKept,
     /// The fencer's container does not run, or waits for an earlier pod.
     #[error(
-        "no container of this pod is running the fencer; see the log of PostgreSQL's container"
+        "no container of this pod is running Regent's watchdog process (the fencer); see the log \
+         of PostgreSQL's container"
     )]
     NoContainer(#[source] ClientError),
     /// The thread that asks it is gone: the agent ends.
@@ -377,7 +381,9 @@ impl Guard {
 }
 
 pub(crate) fn end(fencer: &mut Fencer) -> GuardError {
-    tracing::error!("the fencer does not answer; killing it and PostgreSQL");
+    tracing::error!(
+        "Regent's watchdog process (the fencer) does not answer; killing it and PostgreSQL"
+    );
     match fencer.kill(END_WITHIN) {
         Ok(()) => GuardError::Ended("all of their processes have exited".to_owned()),
         Err(error) => GuardError::Ended(error.to_string()),

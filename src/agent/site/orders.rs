@@ -268,7 +268,8 @@ async fn drain(session: &dyn SiteSession, value: u32, ms: u64) -> Result<(), Sit
         tracing::warn!(
             count,
             value,
-            "terminated sessions that were still writing to the partition after {ms} ms"
+            "terminated sessions that were still writing to the partition (a set of rows that one \
+             site owns) after waiting {ms} ms for them to finish"
         );
     }
     Ok(())

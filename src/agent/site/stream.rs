@@ -105,7 +105,8 @@ impl Member {
                     tracing::info!(
                         table,
                         row_count,
-                        "reloading the other site's partitions (refill); starting the next table"
+                        "reloading the rows that the other site owns (a refill); starting the \
+                         next table"
                     );
                     self.known.lock().stream_says =
                         format!("loaded {row_count} rows; the next table is {table}");

@@ -66,7 +66,11 @@ impl Environment {
             match left.checked_sub(name.len() + value.len()) {
                 Some(rest) => (left, _) = (rest, all.insert(name, value)),
                 None => {
-                    tracing::warn!(?name, "the environment is too large; omitting this variable")
+                    tracing::warn!(
+                        ?name,
+                        "the agent's environment variables exceed the size limit; this variable \
+                         is not passed on to PostgreSQL"
+                    )
                 }
             }
         }

@@ -110,7 +110,8 @@ impl Postgres {
             let found = self.options.programs(of_source)?;
             tracing::info!(
                 version = of_source,
-                "using the PostgreSQL programs of the clone source's major version"
+                "switching to the PostgreSQL binaries that match the major version of the server \
+                 being cloned"
             );
             found.untested().inspect(|warning| tracing::warn!("{warning}"));
             let _ = self.of_source.set(found);

@@ -28,16 +28,22 @@ pub enum EndError {
     #[error("cannot kill the fencer")]
     Signal(#[source] io::Error),
     /// Its end was not seen in time: a process hangs in the kernel. Wait again.
-    #[error("the fencer's processes did not exit within {0:?}")]
+    #[error(
+        "the processes of Regent's watchdog process (the fencer) did not exit within {0:?}; one \
+         may be stuck in the kernel"
+    )]
     NotSeen(Duration),
     /// A file of the state directory could not be read or written.
     #[error("the state directory cannot be used")]
     State(#[source] io::Error),
     /// The last receipt is damaged.
-    #[error("the fencer's record of the last server stop cannot be used")]
+    #[error(
+        "Regent's watchdog process (the fencer) has an unreadable or damaged record of the last \
+         server stop"
+    )]
     Receipt(#[from] ReceiptError),
     /// No init ever ran there.
-    #[error("no fencer has ever run with this state directory")]
+    #[error("Regent's watchdog process (the fencer) has never run with this state directory")]
     NoRecord,
 }
 

@@ -85,16 +85,16 @@ pub enum ClientError {
         source: io::Error,
     },
     /// Launch: one lives there already. Attach to it.
-    #[error("a fencer is already running with this state directory")]
+    #[error("Regent's watchdog process (the fencer) is already running with this state directory")]
     AlreadyRunning,
     /// Launch: it could not begin.
     #[error("the fencer did not start: {0}")]
     NotLaunched(String),
     /// It did not answer in time: its heartbeat has stopped.
-    #[error("the fencer did not answer within {0:?}")]
+    #[error("Regent's watchdog process (the fencer) did not answer within {0:?}")]
     Silent(Duration),
     /// The connection ended.
-    #[error("the connection to the fencer was closed")]
+    #[error("the connection to Regent's watchdog process (the fencer) was closed")]
     Lost(#[source] io::Error),
     /// It answered what it should not.
     #[error("unexpected answer from the fencer: {0}")]

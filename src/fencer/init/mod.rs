@@ -56,16 +56,22 @@ pub enum InitError {
         source: io::Error,
     },
     /// Another fencer lives on this state directory.
-    #[error("another fencer lives on this state directory")]
+    #[error("Regent's watchdog process (the fencer) is already running with this state directory")]
     AlreadyRunning,
     /// The last receipt says nothing, so it is not known what ran before.
-    #[error("the last receipt cannot be used")]
+    #[error(
+        "the record of the last server stop (the file `receipt` in the state directory) is \
+         unreadable or damaged"
+    )]
     Receipt(#[from] ReceiptError),
     /// A process could not be killed. The kernel ends it when this process ends.
     #[error("a process could not be killed")]
     Unkillable,
     /// The fencer of a container cannot kill without its keeper, except by its own end.
-    #[error("the keeper is gone, or does not read")]
+    #[error(
+        "the helper process that enforces the deadline of Regent's watchdog process (the fencer) \
+         has exited or is not responding"
+    )]
     KeeperGone,
 }
 

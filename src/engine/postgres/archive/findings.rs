@@ -130,7 +130,11 @@ impl Postgres {
         let text = copy_text(title(&archive.service, system), findings);
         let path = self.options.state_dir.join(COPY);
         if let Err(error) = durable::write_if_other(&path, &text, self.programs().owner) {
-            tracing::warn!(%error, "cannot keep a copy of the archive's timelines on this host");
+            tracing::warn!(
+                %error,
+                "cannot save this host's copy of Regent's notes on the timelines in the WAL \
+                 archive; the notes in the archive are not affected"
+            );
         }
     }
 
@@ -293,7 +297,11 @@ impl Postgres {
         match self.record_findings(live.system, &found).await {
             // The next survey tries again, and the archive itself is in order.
             Err(error) if found.values().all(|it| it.kind == Kind::Own) => {
-                tracing::warn!(%error, "cannot record the service's own timelines");
+                tracing::warn!(
+                    %error,
+                    "cannot record in the WAL archive which timelines belong to this service; \
+                     trying again at the next check of the archive"
+                );
             }
             recorded => recorded?,
         }

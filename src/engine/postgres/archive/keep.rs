@@ -68,7 +68,11 @@ impl Postgres {
         let Some((live, due, catalog)) = self.look().await? else { return Ok(0) };
         // One damaged file in the archive must not keep the primary from archiving.
         if let Err(error) = self.compare_predecessor(&live, &catalog).await {
-            tracing::warn!(%error, "cannot compare the previous timeline's last WAL with the archive");
+            tracing::warn!(
+                %error,
+                "cannot check that the archive's copy of the previous timeline's last WAL matches \
+                 this server's; archiving continues"
+            );
         }
         let conflicts = foreign::conflicts(&self.update_findings(&live, &catalog).await?);
         self.add_missing(&live, due, (&catalog, &conflicts)).await

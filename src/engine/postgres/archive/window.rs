@@ -170,8 +170,8 @@ async fn last_commit(
                 Err(why) => {
                     tracing::warn!(
                         why,
-                        "cannot determine where a restorable time range ends; reporting a shorter \
-                         range"
+                        "cannot determine the latest time to which the archived WAL can be \
+                         restored; reporting a shorter point-in-time recovery range"
                     );
                     return None;
                 }

@@ -79,7 +79,10 @@ pub(crate) async fn make(pg: &Postgres, by: Instant) -> Result<(), ChangeError> 
             .await
             .map_err(|_| SqlError::TimedOut(what))??;
     }
-    tracing::info!("this standby of an external primary was promoted; created Regent's roles");
+    tracing::info!(
+        "created Regent's database roles on this instance, which was a standby of an external \
+         primary and has now been promoted"
+    );
     Ok(())
 }
 

@@ -61,8 +61,8 @@ impl Postgres {
         changed.map_err(|_| SqlError::TimedOut(what))??;
         tracing::info!(
             ?roles,
-            "these roles were set to preload plpgsql at every login; changed the setting as a \
-             superuser"
+            "Regent's database roles were set to preload plpgsql at every login; the agent logged \
+             in as a superuser and corrected that setting"
         );
         Ok(true)
     }

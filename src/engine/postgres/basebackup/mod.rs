@@ -130,8 +130,8 @@ fn make_room(
         }
         tracing::warn!(
             copies = origin.copies,
-            "the disk has no room for both the old data and the clone; removing the old data \
-             first"
+            "the disk has no room for both this instance's existing data and the new clone; \
+             deleting the existing data before cloning"
         );
         for dir in owned::recorded(options, owned::OLD)? {
             owned::remove_cluster(options, &dir, owner)?;
@@ -203,7 +203,10 @@ fn arguments(options: &Options, version: u32, source: &Source, layout: &Layout) 
     match method {
         Some(method) if version >= 15 => args.push(format!("--compress=server-{method}").into()),
         Some(_) => {
-            tracing::warn!(version, "copy_compression needs PostgreSQL 15; cloning without it")
+            tracing::warn!(
+                version,
+                "copy_compression needs PostgreSQL 15 or newer; cloning without compression"
+            )
         }
         None => {}
     }
@@ -328,7 +331,7 @@ fn skip(Source { host, port }: &Source, error: &RebuildError) -> Option<Generati
         %error,
         host,
         port,
-        "cannot clone from this standby now; trying the next source"
+        "cannot use this standby as the source of the clone now; trying the next source server"
     );
     None
 }
@@ -346,7 +349,11 @@ pub(super) async fn copy(
         Ok(origin) if is_outside => Origin { spaces: layout::known_spaces(options), ..origin },
         Ok(origin) => Origin { copies: origin.copies + usize::from(standby.is_some()), ..origin },
         Err(error) => {
-            tracing::warn!(%error, "cannot read the size of the source; the clone may not fit on the disk");
+            tracing::warn!(
+                %error,
+                "cannot read the size of the source server's data, so the clone starts without \
+                 knowing whether it fits on this disk"
+            );
             Origin::default()
         }
     };

@@ -199,8 +199,9 @@ pub(crate) fn take_back(options: &Options, aside: &Path) -> Result<(), DiskError
         let aside = aside.display();
         tracing::warn!(
             %aside,
-            "pg_rewind copied files with the same names as this host's own files; this host's \
-             files stay in the directory they were moved to"
+            "cannot move some of this host's files back after pg_rewind, because it copied files \
+             with the same names from the primary; this host's versions remain in the directory \
+             shown as `aside`"
         );
     }
     Ok(())

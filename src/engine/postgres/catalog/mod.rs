@@ -145,7 +145,8 @@ async fn carry_out(link: &Link, changes: Vec<Change>) -> Result<Vec<(String, Str
                     tracing::info!(
                         object,
                         action,
-                        "a role, database or extension differed from the declaration; changed it"
+                        "a role, database or extension differed from the service's declaration; \
+                         changed it to match"
                     );
                     continue;
                 }

@@ -518,7 +518,8 @@ impl Managed {
         for setting in before.keys().filter(|key| !after.contains_key(*key)) {
             tracing::warn!(
                 setting,
-                "ALTER SYSTEM overrides a setting of Regent; removing that value"
+                "a value set with ALTER SYSTEM overrides a setting that Regent manages; removing \
+                 the value from postgresql.auto.conf"
             );
         }
         durable::write(&self.data_dir.join(alter_system::FILE), &now, self.owner)

@@ -83,7 +83,11 @@ pub(crate) async fn review(pg: &Postgres, anew: bool) -> Result<Review, DiskErro
         && !found.is_deaf
         && let Err(error) = pg.change(|o, programs| host_files::keep(o, programs.owner)).await
     {
-        tracing::warn!(%error, "cannot save this host's own settings; a clone would lose them");
+        tracing::warn!(
+            %error,
+            "cannot save a copy of this host's PostgreSQL configuration; its local settings would \
+             be lost if this instance were cloned again"
+        );
     }
     if !found.is_deaf
         && let Ok(link) = pg.monitor(by).await

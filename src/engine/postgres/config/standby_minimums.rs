@@ -131,7 +131,8 @@ pub(crate) async fn fit(
         tracing::error!(
             why,
             list,
-            "a library is missing; starting with the libraries of the last run"
+            "a library that PostgreSQL is configured to preload is missing; starting PostgreSQL \
+             with the list of libraries from its last run"
         );
         // Without Regent's libraries, so that the missing one does not count as waiting for a restart.
         option(command, libraries::AT_START, list);

@@ -127,7 +127,8 @@ pub(crate) fn keep(
         if !wal_dir.join(&name).exists() {
             tracing::warn!(
                 segment = name,
-                "a segment of the diverged WAL was already recycled; saving the remaining segments"
+                "cannot save one segment of the WAL that pg_rewind will discard, because \
+                 PostgreSQL has already recycled it; saving the remaining segments"
             );
             continue;
         }

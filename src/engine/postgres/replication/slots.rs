@@ -131,8 +131,8 @@ pub(crate) async fn ensure(
     for name in &changes.drop {
         tracing::info!(
             slot = name,
-            "a replication slot is obsolete or unusable; dropping the slot, and creating it again \
-             if needed"
+            "dropping a replication slot that is obsolete or unusable; Regent creates it again if \
+             it is still needed"
         );
         let sql = format!("SELECT pg_drop_replication_slot('{name}')::text");
         change(&link, "drop a slot", &sql, by).await?;
@@ -224,7 +224,8 @@ pub(crate) async fn hand_over(
                 tracing::info!(
                     slot = name,
                     %from,
-                    "the primary has this replication slot now; dropping the local slot"
+                    "this replication slot now exists on the primary; dropping this standby's \
+                     slot of the same name"
                 );
                 let sql = format!("SELECT pg_drop_replication_slot('{name}')::text");
                 change(&link, "drop a slot", &sql, by).await?;
@@ -265,7 +266,13 @@ async fn is_held(
     let is_held = made.is_ok() && find().await?.is_some_and(|it| keeps(&it));
     if !is_held {
         let why = made.err().map(|error| error.to_string());
-        tracing::warn!(slot = name, %from, why, "the primary cannot keep WAL for this slot");
+        tracing::warn!(
+            slot = name,
+            %from,
+            why,
+            "cannot move this replication slot to the primary at its current position, so the \
+             primary does not retain the WAL that the slot's consumer needs"
+        );
         // One at another position would hide that something is missing.
         let drop = async {
             let mut stream = Stream::open(&pg.options, source).await?;

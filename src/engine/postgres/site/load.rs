@@ -330,8 +330,8 @@ impl<'l> Loader<'l> {
         tracing::warn!(
             constraint,
             was_valid,
-            "rows of the other site violate a constraint; loading them without it, and adding it \
-             again as NOT VALID"
+            "rows from the other site violate a constraint; dropping the constraint to load the \
+             rows, then adding it again as NOT VALID"
         );
         self.has_lifted = true;
         Ok(true)

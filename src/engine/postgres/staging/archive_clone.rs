@@ -85,7 +85,11 @@ impl Postgres {
         let error = match self.restore_beside((archive, newer_than), order, line, &progress).await {
             Ok(Ok(begun)) => return basebackup::finish(self, begun).await.map(Some),
             Ok(Err(why)) => {
-                tracing::info!(why, "cannot clone from the archive; taking a base backup");
+                tracing::info!(
+                    why,
+                    "cannot clone this instance from the backup archive; taking a base backup \
+                     from a running server instead"
+                );
                 return Ok(None);
             }
             Err(StageError::Rebuild(
@@ -102,7 +106,8 @@ impl Postgres {
         if *futile_count >= MAX_FUTILE {
             tracing::warn!(
                 error,
-                "the clone from the archive fails repeatedly; taking a base backup"
+                "the clone from the archive fails repeatedly; taking a base backup from a running \
+                 server instead"
             );
             return Ok(None);
         }
@@ -226,7 +231,8 @@ impl Attempt<'_> {
         let old = self.live.options.data_dir.join("base");
         if can_update && !dir.join("PG_VERSION").exists() && old.is_dir() && !old.is_symlink() {
             tracing::info!(
-                "copying the old data on this host, to fetch only the files that differ"
+                "starting the clone from a local copy of this instance's existing data files, so \
+                 that only the files that differ from the backup must be downloaded"
             );
             let args =
                 ["-an".as_ref(), "--reflink=auto".as_ref(), old.as_os_str(), dir.as_os_str()];

@@ -92,7 +92,12 @@ fn demand_equal(verified: Verified) -> Result<String, StageError> {
     for (it, keys) in findings.differences.iter().zip(keys) {
         if !keys.is_empty() {
             let keys = keys.join("; ");
-            tracing::warn!(object = it.object, keys, "rows of the upgraded copy differ");
+            tracing::warn!(
+                object = it.object,
+                keys,
+                "verification found rows that differ between the upgraded copy and the original \
+                 database"
+            );
         }
         why.push(format!(
             "the copy differs in its {}: {}: {}",

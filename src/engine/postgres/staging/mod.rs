@@ -382,7 +382,8 @@ impl Staging {
         if let Err(error) = self.stop_server().await {
             tracing::warn!(
                 %error,
-                "cannot shut down the staged copy cleanly; it will start with crash recovery"
+                "cannot cleanly shut down the copy of the database that a restore or upgrade \
+                 prepared; the copy will run crash recovery when it starts"
             );
         }
         let order = order.clone();
@@ -432,7 +433,8 @@ impl Staging {
         if let Err(error) = self.live.record_kept_timelines().await {
             tracing::warn!(
                 %error,
-                "cannot record the timelines of the old data; discarding the data anyway"
+                "cannot record the timelines of the data directory that was kept from before the \
+                 restore or upgrade; deleting that directory anyway"
             );
         }
         let all = |options: &Options, programs: &Programs| {

@@ -103,8 +103,8 @@ impl Staging {
         let Err(error) = clone.await else { return true };
         tracing::warn!(
             %error,
-            "cannot clone this standby for the upgrade; cloning the upgrading instance's copy \
-             instead"
+            "cannot prepare the upgrade from a local copy of this standby's data; the data will \
+             be cloned from the instance that runs the upgrade instead"
         );
         false
     }
@@ -126,7 +126,11 @@ impl Staging {
             ),
             Err(error) => {
                 let why = error.with_causes();
-                tracing::warn!(why, "cannot link the prepared copy; cloning the upgraded data");
+                tracing::warn!(
+                    why,
+                    "cannot reuse this standby's local copy of the data through hard links; \
+                     cloning the upgraded data instead, which makes the write pause longer"
+                );
                 self.discard().await?;
                 format!("{} had to be cloned in the pause of writes: {why}", self.me)
             }

@@ -52,7 +52,11 @@ impl Drop for Scratch {
         let home = durable::parent(&self.0.data_dir);
         if let Err(error) = dirs::remove(&self.0.data_dir).and_then(|()| layout::remove_tree(home))
         {
-            tracing::error!(%error, "cannot remove the data that the drill restored");
+            tracing::error!(
+                %error,
+                "cannot delete the temporary copy of the database that the restore drill created; \
+                 delete it manually to free the disk space"
+            );
         }
     }
 }

@@ -24,7 +24,11 @@ pub(crate) async fn check(
         }
         Ok(None) => Ok(()),
         Err(error) => {
-            tracing::warn!(%error, "cannot compare the replayed WAL with the disk");
+            tracing::warn!(
+                %error,
+                "cannot check that this standby has replayed all the WAL on its disk; continuing \
+                 without that check"
+            );
             Ok(())
         }
     }
