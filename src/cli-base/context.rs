@@ -32,10 +32,12 @@ pub struct Globals {
     /// CA certificates (PEM) that verify the coordinators
     #[arg(long, global = true, env = "REGENT_CA", value_name = "FILE")]
     pub ca: Option<PathBuf>,
-    /// Trust domain of the cluster [default: taken from --cert]
+    /// Domain name in the identities of the cluster's certificates, such as example.org [default:
+    /// taken from --cert]
     #[arg(long, global = true, env = "REGENT_TRUST_DOMAIN", value_name = "NAME")]
     pub trust_domain: Option<String>,
-    /// File with the options above, so that you need not repeat them
+    /// File with the coordinators' addresses and your certificate paths, so that you need not
+    /// repeat these options
     #[arg(long, global = true, env = "REGENT_CONFIG", value_name = "CLIENT.TOML")]
     pub config: Option<PathBuf>,
     /// Output format
@@ -43,7 +45,13 @@ pub struct Globals {
           value_parser = clap::value_parser!(Format).map(Destination::Format))]
     pub output: Destination,
     /// Time limit for one request, including retries: 500ms, 10s, 1m
-    #[arg(long, global = true, default_value = "10s", value_parser = crate::duration::parse)]
+    #[arg(
+        long,
+        value_name = "TIME",
+        global = true,
+        default_value = "10s",
+        value_parser = crate::duration::parse
+    )]
     pub timeout: Duration,
     /// Log more detail to stderr; repeat for full detail
     #[arg(short, long, global = true, action = clap::ArgAction::Count)]

@@ -39,7 +39,7 @@ pub enum Command {
     Server(command::server::Args),
     /// Run the agent that manages one database instance
     Agent(command::agent::Args),
-    /// Run the Valkey and Redis driver, or test a driver for another database
+    /// Run or test a driver (adapter for a database other than PostgreSQL)
     #[command(subcommand)]
     Driver(command::driver::Verb),
     /// Show whether each service accepts writes and, if not, why and what to do
@@ -70,7 +70,7 @@ pub enum Command {
     /// Run a point-in-time recovery or a major PostgreSQL upgrade of a service
     #[command(subcommand)]
     Database(command::database::Verb),
-    /// Compare the data of a primary with its standbys, or of two paired sites
+    /// Compare data between a primary and its standbys, or active-active sites
     Verify(command::verify::Args),
     /// Stop the primary cleanly and promote a standby, without losing commits
     Switchover(command::role_change::Switchover),
@@ -121,7 +121,7 @@ pub enum Command {
     /// Set RTO, RPO and availability targets, and compare outages with them
     #[command(subcommand, name = "slo", alias = "recovery")]
     Recovery(command::recovery::Verb),
-    /// Manage the partitions of a database that accepts writes in two sites
+    /// Manage active-active replication: which of two sites writes which rows
     #[command(subcommand)]
     Partitions(command::partitions::Verb),
     /// Run and watch leader elections for your own applications

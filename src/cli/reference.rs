@@ -63,12 +63,12 @@ fn option(page: &mut String, argument: &Arg) {
         name = format!("-{short}, {name}");
     }
     let help = argument.get_long_help().or(argument.get_help()).map(ToString::to_string);
-    let mut line = format!("- `{name}`: {}", help.unwrap_or_default().replace('\n', " "));
+    let mut line = format!("- `{name}`: {}", one_paragraph(&help.unwrap_or_default()));
     let defaults: Vec<_> =
         argument.get_default_values().iter().map(|value| value.to_string_lossy()).collect();
     // A flag's default is always "false": that says nothing.
     let is_said = defaults.iter().any(|value| !value.is_empty());
-    if is_said && argument.get_action().takes_values() {
+    if is_said && argument.get_action().takes_values() && !argument.is_hide_default_value_set() {
         line.push_str(&format!(" (default `{}`)", defaults.join(",")));
     }
     if let Some(variable) = argument.get_env() {
@@ -76,6 +76,15 @@ fn option(page: &mut String, argument: &Arg) {
     }
     page.push_str(&line);
     page.push('\n');
+    for value in argument.get_possible_values().iter().filter(|value| !value.is_hide_set()) {
+        let help = value.get_help().map(|help| format!(": {help}")).unwrap_or_default();
+        page.push_str(&format!("  - `{}`{help}\n", value.get_name()));
+    }
+}
+
+/// Joins the paragraphs of a help text, of which the first may have no full stop.
+fn one_paragraph(help: &str) -> String {
+    help.replace(".\n\n", "\n\n").replace("\n\n", ". ").replace('\n', " ")
 }
 
 #[cfg(test)]
@@ -90,5 +99,6 @@ mod tests {
             assert_eq!(page.contains(&title), !verb.is_hide_set(), "{title}");
         }
         assert!(page.contains("environment `REGENT_ENDPOINTS`"));
+        assert!(page.contains("\n  - `hosts`: Directly"), "possible values are listed");
     }
 }

@@ -148,7 +148,8 @@ pub struct AdoptArgs {
     /// Allow stopping a running server, which disconnects its clients
     #[arg(long)]
     interrupt: bool,
-    /// Allow removing pg_hba.conf rules that are not listed in client_hba
+    /// Allow removing the pg_hba.conf rules that are not listed in client_hba in the agent's
+    /// configuration
     #[arg(long)]
     replace_access: bool,
     /// Superuser that creates Regent's roles in a running server. It must be able to log in over
@@ -192,8 +193,8 @@ pub struct InitArgs {
     /// File whose first line is the password of --admin-user
     #[arg(long, value_name = "FILE")]
     admin_password_file: Option<PathBuf>,
-    /// Replication role for a service that follows an external primary. Writes only the password
-    /// file, and creates no database
+    /// Role with which to replicate from a primary that Regent does not manage. With this option,
+    /// the command only writes the password file, and creates no database
     #[arg(long, value_name = "USER", requires = "follow_password_file",
         conflicts_with_all = ["if_new", "app_user", "admin_user"])]
     follow_user: Option<String>,

@@ -25,14 +25,15 @@ pub struct Args {
     /// The agent's configuration file
     #[arg(long, value_name = "AGENT.TOML")]
     config: PathBuf,
-    /// Skip the backup on a standby, or if the current database has a backup newer than this
+    /// Take a backup only if this instance is the primary and its newest backup is older than this,
+    /// such as 24h
     #[arg(long, value_name = "TIME", value_parser = crate::duration::parse)]
     if_older_than: Option<Duration>,
     /// List the backups instead of taking one
     #[arg(long, conflicts_with = "if_older_than")]
     list: bool,
-    /// Before the backup, start a new archive, or take over the archive of another database that
-    /// used this service's name
+    /// Before the backup, create a new WAL archive, or take over the archive that an earlier
+    /// database with the same service name left behind
     #[arg(long, conflicts_with_all = ["if_older_than", "list"])]
     claim_archive: bool,
     /// Test that the backup program meets Regent's requirements, using small test databases and a
@@ -124,7 +125,9 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     }
     if args.claim_archive {
         let claimed = regent_agent::claim_archive(&config).await;
-        claimed.map_err(|error| CliError::refused("cannot claim the archive").caused_by(error))?;
+        claimed.map_err(|error| {
+            CliError::refused("cannot create or take over the WAL archive").caused_by(error)
+        })?;
     }
     let before =
         |age: Duration| WallMs(crate::instant::now_ms().saturating_sub(age.as_millis() as u64));

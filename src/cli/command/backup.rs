@@ -52,7 +52,7 @@ pub struct Args {
     /// Encrypt the backup with this age public key. Repeat the option for more keys
     #[arg(long, value_name = "KEY")]
     pub encrypt_to: Vec<String>,
-    /// Save only the state and the newest 10,000 audit records
+    /// Omit older audit records: save only the coordinators' state and the newest 10,000 records
     #[arg(long)]
     pub state_only: bool,
 }

@@ -12,9 +12,10 @@ use crate::error::{CliError, Outcome};
 /// The verbs of `driver`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Test a driver against the driver contract, with three local servers
+    /// Test that a driver (a database adapter program) behaves as Regent requires, using three
+    /// local database servers
     Check(CheckArgs),
-    /// Run the Valkey and Redis driver on stdin and stdout (started by an agent)
+    /// Run the adapter through which an agent manages Valkey or Redis (the agent starts it)
     Valkey,
 }
 

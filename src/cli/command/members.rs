@@ -44,8 +44,9 @@ the old one, and add a new one.
     Promote {
         /// ID of the coordinator, as shown by `members list`
         node: u64,
-        /// Remove this voter in the same change, so that `coordinators_survive` is never violated
-        #[arg(long, value_name = "NODE", default_value_t = 0, hide_default_value = true)]
+        /// Remove this voting coordinator in the same step, so that the failure tolerance that a
+        /// service requires (`coordinators_survive`) is kept throughout
+        #[arg(long, value_name = "ID", default_value_t = 0, hide_default_value = true)]
         replaces: u64,
     },
     /// Remove a coordinator, unless the rest could not elect a leader
@@ -53,14 +54,14 @@ the old one, and add a new one.
         /// ID of the coordinator
         node: u64,
     },
-    /// Make another coordinator the Raft leader. Regent may move the leadership closer to the
-    /// primaries again after 30 s
+    /// Make another coordinator the Raft leader. After 30 s, Regent may move the leadership again,
+    /// to a coordinator that is closer to the primaries
     TransferLeader {
         /// ID of the new leader [default: the most up-to-date other voter]
-        #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "NODE")]
+        #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "ID")]
         to: u64,
     },
-    /// Change the coordinators' timing profile, which determines the minimum TTL
+    /// Change the coordinators' Raft timing, which determines the shortest allowed lease TTL
     #[command(after_help = "\
 Examples:
   regent members set-timing --profile wan
@@ -78,10 +79,11 @@ because a coordinator stops if its profile is slower than the cluster's timing.
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = false)]
 pub struct SetTiming {
-    /// Use the timing of this profile
+    /// Use the Raft timing of this predefined profile
     #[arg(long, value_enum)]
     pub profile: Option<Profile>,
-    /// Use the timing from this coordinator configuration file, for the profile `custom`
+    /// Use the Raft timing from this coordinator configuration file, if it sets the profile
+    /// `custom`
     #[arg(long, value_name = "NODE.TOML")]
     pub config: Option<PathBuf>,
 }
@@ -130,7 +132,7 @@ pub struct Add {
     #[arg(long, default_value = "", hide_default_value = true)]
     pub host: String,
     /// Descriptive name, shown by `members list`
-    #[arg(long, default_value = "", hide_default_value = true)]
+    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     pub label: String,
 }
 

@@ -31,14 +31,17 @@ pub struct Args {
     /// Configuration file of the surviving coordinator, which must be stopped
     #[arg(long, value_name = "NODE.TOML")]
     pub config: PathBuf,
-    /// IDs of former voters to drop even though they may still respond
-    #[arg(long, value_delimiter = ',', value_name = "NODE")]
+    /// IDs of coordinators to remove from the cluster even though they may still be reachable
+    #[arg(long, value_delimiter = ',', value_name = "ID")]
     pub although_reachable: Vec<u64>,
-    /// Highest cluster generation (the first number of an epoch) seen anywhere
+    /// Highest generation that the cluster has reached, if it was restored or recovered before
+    ///
+    /// Every restore or recovery increases the generation. It is the first number of an epoch, such
+    /// as the 2 in 2.1043.
     #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "N")]
     pub above_incarnation: u64,
-    /// Grant no new lease until earlier leases with this TTL have expired [default: the longest
-    /// known TTL, at least 15s]
+    /// Longest TTL that a lease from the old cluster may have. No new lease is granted until such
+    /// leases have expired [default: the longest known TTL, at least 15s]
     #[arg(long, value_parser = duration::parse, value_name = "DURATION")]
     pub hold_grants: Option<Duration>,
     /// Reason to record in the audit log

@@ -47,11 +47,15 @@ pub struct Args {
     /// File with the age secret key, for an encrypted backup
     #[arg(long, value_name = "FILE")]
     pub identity: Option<PathBuf>,
-    /// Highest cluster generation (the first number of an epoch) seen anywhere since the backup
+    /// Highest generation that the cluster reached after the backup, if it was restored or
+    /// recovered since then
+    ///
+    /// Every restore or recovery increases the generation. It is the first number of an epoch, such
+    /// as the 2 in 2.1043.
     #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "N")]
     pub above_incarnation: u64,
-    /// Grant no new lease until earlier leases with this TTL have expired [default: the longest
-    /// known TTL, at least 15s]
+    /// Longest TTL that a lease from the old cluster may have. No new lease is granted until such
+    /// leases have expired [default: the longest known TTL, at least 15s]
     #[arg(long, value_parser = duration::parse, value_name = "DURATION")]
     pub hold_grants: Option<Duration>,
     /// Reason to record in the audit log

@@ -45,8 +45,8 @@ Example:
 pub struct Args {
     #[command(flatten)]
     pub common: Common,
-    /// Time between two changes
-    #[arg(long, default_value = "50ms", value_parser = crate::duration::parse)]
+    /// Time between two test changes that the benchmark makes
+    #[arg(long, value_name = "TIME", default_value = "50ms", value_parser = crate::duration::parse)]
     pub interval: Duration,
 }
 

@@ -22,14 +22,14 @@ Example:
 pub struct Args {
     #[command(flatten)]
     pub common: Common,
-    /// How long a session lasts without a renewal
-    #[arg(long, default_value = "10s", value_parser = crate::duration::parse)]
+    /// Time after which a client's session expires unless it is renewed
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = crate::duration::parse)]
     pub ttl: Duration,
     /// How often each session is renewed [default: slightly less than a third of --ttl]
     #[arg(long, value_parser = crate::duration::parse, value_name = "DURATION")]
     pub renew_interval: Option<Duration>,
-    /// Number of streams that carry the renewals
-    #[arg(long, default_value_t = 16)]
+    /// Number of gRPC streams over which the session renewals are sent
+    #[arg(long, value_name = "N", default_value_t = 16)]
     pub streams: usize,
     /// Let the sessions expire at the end, instead of closing them
     #[arg(long)]

@@ -72,17 +72,19 @@ Example:
   regent bench leader --dir /tmp/lab --rounds 20 --fault kill -o json
 ")]
 pub struct Args {
-    /// Directory of the lab; its processes are killed and restarted
+    /// Directory of a test cluster from `regent lab up`; the benchmark kills and restarts its
+    /// processes
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
-    /// Number of rounds
-    #[arg(long, default_value_t = 20)]
+    /// Number of times to repeat the measurement
+    #[arg(long, value_name = "N", default_value_t = 20)]
     pub rounds: usize,
-    /// Fault to inject on the leader
+    /// How to take the leading coordinator out of its role
     #[arg(long, value_enum, default_value_t)]
     pub fault: Fault,
-    /// Number of leases to hold during the test, at the smallest TTL that the cluster allows
-    #[arg(long, default_value_t = 10)]
+    /// Number of leases that test clients keep renewing during the test, each with the shortest TTL
+    /// that the cluster allows
+    #[arg(long, value_name = "N", default_value_t = 10)]
     pub leases: usize,
 }
 
@@ -153,7 +155,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let target = Target::open(context, &common).await?;
     let mut lab = crate::lab::open(&args.dir)?;
     if lab.nodes.len() < 3 && args.fault != Fault::Transfer {
-        return Err(CliError::usage("cannot fail a coordinator in this lab")
+        return Err(CliError::usage("cannot inject a coordinator failure in this test cluster")
             .because("the remaining coordinators would not be a majority")
             .hint("create a lab with 3 or 5 coordinators"));
     }

@@ -28,23 +28,23 @@ use crate::error::Outcome;
 /// The verbs.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Measure replicated writes: each client updates the value of its own election
+    /// Measure the coordinators' write throughput: each client updates its own value
     Proclaim(Common),
-    /// Measure linearizable reads of an election's current holder
+    /// Measure the coordinators' throughput for strongly consistent (linearizable) reads
     Read(Common),
-    /// Measure lease renewals: --clients sessions, renewed in batches over a few streams
+    /// Measure how the coordinators handle lease renewals, with one session per client
     Keepalive(keepalive::Args),
-    /// Measure how long a change takes to reach all of --clients watchers
+    /// Measure how long a change takes to reach all clients that have subscribed to it
     Watch(watch::Args),
-    /// Measure the time from losing the leading coordinator to the next write, in a lab
+    /// Measure how long the loss of the leading coordinator blocks requests, in a test cluster
     Leader(leader::Args),
-    /// Measure how fast a change to one of many services reaches its watcher, and the cost
+    /// Measure notification delay and coordinator load when clients watch many services
     Follow(follow::Args),
     /// Measure coordinator load and failover time with many simulated services
     Fleet(fleet::Args),
-    /// Measure how fast a proxy, or all of --watchers, follow a new primary, in a lab
+    /// Measure how fast a proxy or subscribed clients find a new primary, in a test cluster
     Routes(routes::Args),
-    /// Measure the time from losing the primary to the next commit, in a lab
+    /// Measure the time from losing the primary to the next commit, in a test cluster
     Failover(failover::Args),
 }
 
@@ -56,23 +56,24 @@ Examples:
   regent --config client.toml bench read --clients 64
 ")]
 pub struct Common {
-    /// Number of clients
-    #[arg(long, default_value_t = 64)]
+    /// Number of simulated clients
+    #[arg(long, value_name = "N", default_value_t = 64)]
     pub clients: usize,
-    /// How long to measure
+    /// Duration of the measurement, in seconds
     #[arg(long, default_value_t = 10)]
     pub seconds: u64,
-    /// Number of connections that the clients share
-    #[arg(long, default_value_t = 16)]
+    /// Number of connections to the coordinators, shared by all simulated clients
+    #[arg(long, value_name = "N", default_value_t = 16)]
     pub connections: usize,
-    /// Measure the lab in this directory, and also report its memory and CPU usage
+    /// Benchmark the existing test cluster that `regent lab up` created in this directory, and also
+    /// report its coordinators' memory and CPU usage
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
-    /// Send requests only to the leader, instead of to all coordinators in turn
+    /// Send requests only to the leading coordinator, instead of to all coordinators in turn
     #[arg(long)]
     pub leader_only: bool,
-    /// Size in bytes of each value that is written
-    #[arg(long, default_value_t = 100)]
+    /// Size in bytes of each test value that the benchmark writes to the coordinators
+    #[arg(long, value_name = "BYTES", default_value_t = 100)]
     pub value_bytes: usize,
 }
 

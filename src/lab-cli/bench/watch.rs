@@ -26,8 +26,13 @@ use crate::render::progress;
 pub struct Args {
     #[command(flatten)]
     pub common: Common,
-    /// Time between two changes
-    #[arg(long, default_value = "100ms", value_parser = crate::duration::parse)]
+    /// Time between two test changes that the benchmark makes
+    #[arg(
+        long,
+        value_name = "TIME",
+        default_value = "100ms",
+        value_parser = crate::duration::parse
+    )]
     pub interval: Duration,
 }
 

@@ -107,7 +107,9 @@ async fn leader_dies(
 ) -> Outcome {
     let connections = connect(lab)?;
     let before = regent_lab::view(lab, &connections).await.leader;
-    let node = lab.node(before).ok_or_else(|| CliError::internal("the lab has no leader"))?;
+    let node = lab
+        .node(before)
+        .ok_or_else(|| CliError::internal("the test cluster has no leading coordinator"))?;
     let pid = node.process.as_ref().map_or(0, |process| process.pid);
     regent_lab::signal(node, Fault::Kill)
         .map_err(|error| from_lab("cannot kill the leader", error))?;
@@ -156,7 +158,7 @@ async fn smallest_ttl(connections: &Connections, node: u64) -> Outcome<Duration>
 async fn read(connections: &Connections, node: u64) -> Outcome<v1::Election> {
     let channel = connections
         .channel(node)
-        .ok_or_else(|| CliError::internal("the lab has no such coordinator"))?;
+        .ok_or_else(|| CliError::internal("the test cluster has no such coordinator"))?;
     let request = v1::LeaderRequest { election: ELECTION.to_owned(), read: None };
     let answer = method::LEADER
         .call(channel, &request)
@@ -178,7 +180,8 @@ async fn wait_queued(connections: &Connections, node: u64) -> Outcome {
 
 /// The other client: sees every change, and says what it saw.
 async fn observe(channel: Option<tonic::transport::Channel>, timeline: Arc<Timeline>) -> Outcome {
-    let channel = channel.ok_or_else(|| CliError::internal("the lab has no such coordinator"))?;
+    let channel =
+        channel.ok_or_else(|| CliError::internal("the test cluster has no such coordinator"))?;
     let request = v1::ObserveRequest {
         election: ELECTION.to_owned(),
         prefix: String::new(),

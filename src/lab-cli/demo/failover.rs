@@ -128,8 +128,10 @@ async fn set_up(dir: &Path, timeline: &Arc<Timeline>) -> Outcome<Scene> {
     let (lab, view) = regent_lab::up_with(&plan, &wanted, &say)
         .await
         .map_err(|error| from_lab("cannot create the lab", error))?;
-    let databases =
-        lab.databases.clone().ok_or_else(|| CliError::internal("the lab has no databases"))?;
+    let databases = lab
+        .databases
+        .clone()
+        .ok_or_else(|| CliError::internal("the test cluster has no databases"))?;
     let seen = view.databases.as_ref().and_then(DatabasesView::primary);
     let primary = seen.map_or("nobody", |one| one.id.as_str());
     timeline.say(format!(
@@ -163,7 +165,7 @@ async fn kill_primary(scene: &Scene, timeline: &Timeline) -> Outcome<(Kill, usiz
     let at = all
         .iter()
         .position(|one| one.id == primary)
-        .ok_or_else(|| CliError::internal("the lab has no primary"))?;
+        .ok_or_else(|| CliError::internal("the test cluster has no primary"))?;
     let kill = Kill { at: Instant::now(), wall: SystemTime::now() };
     let count = signal_host(&scene.lab, &all[at], Fault::Kill)
         .map_err(|error| from_lab("cannot kill the primary", error.into()))?;

@@ -37,10 +37,12 @@ pub struct Args {
     /// Database engine. Valkey needs root, and may lose writes up to the limit that the demo shows
     #[arg(long, value_enum, default_value_t, conflicts_with_all = ["elections", "console"])]
     pub engine: EngineName,
-    /// Show leader election without a database: kill a lease's holder, then the leading coordinator
+    /// Demonstrate leader election for applications, without a database: kill the elected client,
+    /// then the leading coordinator
     #[arg(long)]
     pub elections: bool,
-    /// Keep a lab of two regions running until Ctrl-C, and inject faults from the web console
+    /// Run a test cluster with two regions until Ctrl-C, so that you can inject faults from the web
+    /// console
     #[arg(long, conflicts_with = "elections")]
     pub console: bool,
 }

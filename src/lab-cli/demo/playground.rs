@@ -79,8 +79,10 @@ impl Playground {
         };
         let made = regent_lab::up_with(&plan, &wanted, &|step| timeline.say(step)).await;
         let (lab, _) = made.map_err(|error| from_lab("cannot create the lab", error))?;
-        let all =
-            lab.databases.as_ref().ok_or_else(|| CliError::internal("the lab has no databases"))?;
+        let all = lab
+            .databases
+            .as_ref()
+            .ok_or_else(|| CliError::internal("the test cluster has no databases"))?;
         if wanted.cutovers.backups {
             back_up(&lab.binary, &all.instances[0], timeline).await?;
         }

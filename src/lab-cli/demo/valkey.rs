@@ -48,11 +48,15 @@ pub async fn show(dir: &Path, timeline: &Timeline) -> Outcome {
     let made = regent_lab::up_with(&plan, &wanted, &|step| timeline.say(step)).await;
     let (mut lab, view) = made.map_err(|error| from_lab("cannot create the lab", error))?;
     if view.databases.iter().flat_map(|all| &all.instances).any(|one| !one.armed) {
-        return Err(CliError::usage("the fencer cannot prove that a server has stopped")
-            .hint("run the demo as root, or in a container with CAP_SYS_ADMIN"));
+        return Err(CliError::usage(
+            "Regent's watchdog (the fencer) cannot prove that a server has stopped",
+        )
+        .hint("run the demo as root, or in a container with CAP_SYS_ADMIN"));
     }
-    let databases =
-        lab.databases.clone().ok_or_else(|| CliError::internal("the lab has no databases"))?;
+    let databases = lab
+        .databases
+        .clone()
+        .ok_or_else(|| CliError::internal("the test cluster has no databases"))?;
     let sentinels = Vec::from_iter(lab.nodes.iter().filter_map(|node| node.sentinel.clone()));
     let scene = Scene { databases, ledger: Mutex::default(), timeline };
     timeline.say("a client finds the primary with the Sentinel protocol, and writes every 5 ms");

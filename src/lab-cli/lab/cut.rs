@@ -22,16 +22,16 @@ A zone (`a`) means all of its machines, which can still reach each other. Earlie
 in place until `regent lab heal` removes them all.
 ")]
 pub struct Args {
-    /// Directory of the lab
+    /// Directory of the test cluster, as given to `regent lab up`
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
-    /// Machine or zone to cut off
+    /// Machine (such as pg1 or `node-1`) or zone to disconnect from the network
     #[arg(value_name = "MACHINE")]
     pub who: String,
-    /// Cut it off only from this machine or zone; repeatable [default: all others]
+    /// Disconnect MACHINE only from this machine or zone; repeatable [default: all others]
     #[arg(long, value_name = "MACHINE")]
     pub from: Vec<String>,
-    /// Drop only the packets that it sends; it still receives packets
+    /// Drop only the packets that the disconnected machine sends; it still receives packets
     #[arg(long)]
     pub one_way: bool,
 }

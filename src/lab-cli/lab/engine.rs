@@ -22,7 +22,10 @@ pub struct Choice {
     /// Database engine
     #[arg(long, value_enum, default_value_t, conflicts_with = "nodes_only")]
     engine: EngineName,
-    /// Run another database through this driver program, in lease mode
+    /// Adapter program for another database engine; uses lease mode
+    ///
+    /// Regent's agents call this program (a driver) to manage the database. In lease mode,
+    /// replication is asynchronous.
     #[arg(long, value_name = "COMMAND", conflicts_with_all = ["nodes_only", "engine"])]
     driver: Option<String>,
     /// Settings for --driver, as a JSON object

@@ -33,7 +33,7 @@ pub const NO_HAPROXY: &str = "HAProxy is not installed, so clients connect direc
 /// The verbs.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Create and start a lab: coordinators, PostgreSQL instances, agents and certificates
+    /// Create and start a test cluster (a lab) with coordinators, PostgreSQL instances and agents
     #[command(after_help = "\
 Examples:
   regent lab up --dir /tmp/lab
@@ -50,9 +50,9 @@ dbname, haproxy and envoy (write, read, pid; null if not used), certificates, di
 not apply to a --driver. Install the database first (PostgreSQL 13+; root needs a user `postgres`).
 ")]
     Up(Up),
-    /// Show the lab's processes and their roles, and how to connect
+    /// Show the test cluster's processes and their roles, and how to connect
     Status(Dir),
-    /// Run a regent command against the lab, with the lab's certificates
+    /// Run a regent command against the test cluster, with that cluster's certificates
     #[command(after_help = "\
 Examples:
   regent lab exec --dir /tmp/lab -- status
@@ -63,16 +63,16 @@ Examples:
     Cut(cut::Args),
     /// Add latency or packet loss to a machine's network (needs `lab up --network`)
     Slow(slow::Args),
-    /// Remove partitions, restart or resume processes, and wait until the lab is healthy
+    /// Undo `lab cut`, restart or resume processes, and wait until the test cluster is healthy
     Heal(Dir),
-    /// Stop the lab's processes and remove its directory
+    /// Stop the test cluster's processes and remove its directory
     Down(Dir),
 }
 
 /// Which lab.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Dir {
-    /// Directory of the lab
+    /// Directory of the test cluster, as given to `regent lab up`
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
 }
@@ -80,7 +80,7 @@ pub struct Dir {
 /// Options of `lab up`.
 #[derive(Debug, clap::Args)]
 pub struct Up {
-    /// Directory of the lab; must be new or empty
+    /// Directory for the test cluster; must be new or empty
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
     /// Start only coordinators, without a database
@@ -90,7 +90,7 @@ pub struct Up {
     #[command(flatten)]
     pub engine: engine::Choice,
     /// Number of coordinators
-    #[arg(long, default_value_t = 3)]
+    #[arg(long, value_name = "N", default_value_t = 3)]
     pub nodes: u64,
     /// Number of coordinators in each region
     #[arg(long, value_name = "eu:2,us:2,ap:1", conflicts_with = "nodes")]
@@ -98,7 +98,7 @@ pub struct Up {
     /// Number of instances (one per zone), or a number per region: eu:3,us:2
     #[arg(long, default_value = "3", value_name = "INSTANCES", conflicts_with = "nodes_only")]
     pub instances: Counts,
-    /// Create one service per region, to use as the two sites of a pair. Each has an empty database
+    /// Create one service per region, to test active-active replication. Each has an empty database
     /// and a superuser `admin`, but no proxy. Needs PostgreSQL 17
     #[arg(long, conflicts_with_all = ["nodes_only", "mode", "haproxy", "envoy"])]
     pub sites: bool,
@@ -108,7 +108,7 @@ pub struct Up {
     /// Prepare for an upgrade to this major PostgreSQL version; adds a superuser `admin`
     #[arg(long, value_name = "VERSION", conflicts_with_all = ["nodes_only", "sites"])]
     pub upgrade_to: Option<u32>,
-    /// Replication mode. Only PostgreSQL has quorum mode
+    /// quorum: synchronous replication (PostgreSQL only); lease: asynchronous
     #[arg(long, value_enum, default_value_t, conflicts_with = "nodes_only", default_value_ifs = [
         ("engine", ArgPredicate::from("valkey"), "lease"),
         ("engine", ArgPredicate::from("redis"), "lease"),
@@ -120,12 +120,12 @@ pub struct Up {
           value_parser = crate::duration::parse)]
     pub ttl: Duration,
     /// Run HAProxy in front of the databases, with a write port and a read port
-    #[arg(long, value_enum, default_value_t, conflicts_with = "nodes_only")]
+    #[arg(long, value_name = "WHEN", value_enum, default_value_t, conflicts_with = "nodes_only")]
     pub haproxy: FrontName,
     /// Also run this Envoy executable as a proxy, on separate ports
     #[arg(long, value_name = "PROGRAM", conflicts_with = "nodes_only")]
     pub envoy: Option<PathBuf>,
-    /// If the databases fail to start, keep the lab so that you can inspect it
+    /// If the databases fail to start, keep the test cluster so that you can inspect it
     #[arg(long, conflicts_with = "nodes_only")]
     pub keep: bool,
     /// Run each coordinator and instance in its own network namespace, for `lab cut`
@@ -206,7 +206,7 @@ impl From<FrontName> for Front {
 /// Options of `lab exec`.
 #[derive(Debug, clap::Args)]
 pub struct Exec {
-    /// Directory of the lab
+    /// Directory of the test cluster, as given to `regent lab up`
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
     /// Role whose certificate the command uses

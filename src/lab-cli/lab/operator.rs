@@ -28,8 +28,10 @@ impl Operator {
     /// # Errors
     /// The lab has no database, or its certificates cannot be used.
     pub fn of(lab: &Lab) -> Outcome<Self> {
-        let databases =
-            lab.databases.as_ref().ok_or_else(|| CliError::usage("the lab has no databases"))?;
+        let databases = lab
+            .databases
+            .as_ref()
+            .ok_or_else(|| CliError::usage("the test cluster has no databases"))?;
         let service = ServiceName::parse(&databases.service)
             .or_internal(|| "the name of the lab's service is not valid".to_owned())?;
         let all = lab.certificates();

@@ -23,14 +23,14 @@ A zone (`a`) means all of its machines. Between two slow machines, the delays ad
 options, the command removes the delay and the loss. It needs the Debian package vde2.
 ")]
 pub struct Args {
-    /// Directory of the lab
+    /// Directory of the test cluster, as given to `regent lab up`
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
     /// Machine or zone to slow down
     #[arg(value_name = "MACHINE")]
     pub machine: String,
     /// Round-trip time to add between this machine and the others
-    #[arg(long, default_value = "0ms", value_parser = crate::duration::parse)]
+    #[arg(long, value_name = "TIME", default_value = "0ms", value_parser = crate::duration::parse)]
     pub round_trip: Duration,
     /// Percentage of packets to drop in each direction
     #[arg(long, value_name = "PERCENT", default_value_t = 0.0)]

@@ -35,7 +35,7 @@ pub struct Args {
     /// Also test this disposable service, which must have `selftest` in its `policy.tags`
     #[arg(long)]
     service: Option<String>,
-    /// Connection string for that service, without a host
+    /// Connection string, without a host, for the database of --service
     #[arg(
         long,
         env = "REGENT_DSN",

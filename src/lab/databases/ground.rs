@@ -57,7 +57,7 @@ pub enum GroundError {
     #[error("PostgreSQL {0} was found neither on PATH nor in {DEBIAN}")]
     NoVersion(u32),
     /// The lab would begin on the version that it is to be upgraded to, or on a later one.
-    #[error("no PostgreSQL older than version {0} was found to upgrade from")]
+    #[error("cannot test an upgrade to PostgreSQL {0}, because no older version was found")]
     NoEarlierVersion(u32),
     /// A program that backups need is missing.
     #[error("{0} was not found on PATH")]

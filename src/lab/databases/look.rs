@@ -253,8 +253,8 @@ fn status_file(instance: &LabInstance) -> StatusFile {
 /// # Errors
 /// In words, for people.
 pub async fn redundant(lab: &Lab) -> Result<DatabasesView, String> {
-    let databases = lab.databases.as_ref().ok_or("the lab has no databases")?;
-    let seen = view(lab).await.ok_or("the lab has no databases")?;
+    let databases = lab.databases.as_ref().ok_or("the test cluster has no databases")?;
+    let seen = view(lab).await.ok_or("the test cluster has no databases")?;
     let states: Vec<String> = seen
         .instances
         .iter()
@@ -315,7 +315,10 @@ async fn all_stream(databases: &Databases, seen: &DatabasesView) -> Result<(), S
         .filter(|id| region(id) == region(&primary.id) && !is_listed(id))
         .collect();
     if databases.mode == Mode::Quorum && !missing.is_empty() {
-        return Err(format!("not in the sync set ({names}): {}", missing.join(", ")));
+        return Err(format!(
+            "missing from the synchronous standbys ({names}): {}",
+            missing.join(", ")
+        ));
     }
     Ok(())
 }

@@ -35,7 +35,8 @@ const VERBS: [(Right, &str); 13] = [
 /// The verbs of `bindings`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Restrict an identity to certain services and elections, replacing its previous binding
+    /// Restrict a certificate's identity to certain services and elections, replacing its previous
+    /// restriction (binding)
     #[command(after_help = "\
 Examples:
   regent bindings set operator/bob --service orders --tag payments
@@ -49,9 +50,9 @@ pattern. An identity without either has the rights of its role on all services a
     Set(Set),
     /// List the bindings, which restrict identities to certain services and elections
     List,
-    /// Remove a binding, which lifts its restriction
+    /// Remove a binding (the restriction of an identity to certain services and elections)
     Remove {
-        /// Identity as ROLE/NAME, or a pattern as ROLE/PREFIX*
+        /// Role and name of a certificate, such as operator/bob; a trailing * is a wildcard
         identity: String,
     },
 }
@@ -60,7 +61,7 @@ pattern. An identity without either has the rights of its role on all services a
 #[derive(Debug, clap::Args)]
 #[command(group(clap::ArgGroup::new("resources").required(true).multiple(true)))]
 pub struct Set {
-    /// Identity as ROLE/NAME, or a pattern as ROLE/PREFIX*
+    /// Role and name of a certificate, such as operator/bob; a trailing * is a wildcard
     identity: String,
     /// Allow these services; a trailing * is a wildcard
     #[arg(long, value_name = "NAME", value_delimiter = ',', group = "resources")]
@@ -72,7 +73,7 @@ pub struct Set {
     #[arg(long, value_name = "PREFIX", value_delimiter = ',', group = "resources",
           value_parser = clap::builder::NonEmptyStringValueParser::new())]
     election_prefix: Vec<String>,
-    /// Allow no service and no election
+    /// Deny this identity access to all services and elections
     #[arg(long, group = "resources", conflicts_with_all = ["service", "tag", "election_prefix"])]
     nothing: bool,
 }

@@ -36,7 +36,8 @@ pub struct Apply {
     /// With --dry-run: exit with 1 if a declaration would change
     #[arg(long, requires = "dry_run")]
     pub exit_code: bool,
-    /// Apply only if the service was last changed at this revision; 0: only if it does not exist
+    /// Apply only if the service is still at this revision number, to avoid overwriting another
+    /// change; 0 applies only if the service does not exist
     #[arg(long, value_name = "N")]
     pub expect_revision: Option<u64>,
 }

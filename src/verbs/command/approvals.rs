@@ -39,7 +39,8 @@ pub enum Verb {
         /// List only the requests of this service; default: all services
         #[arg(default_value = "", hide_default_value = true)]
         service: String,
-        /// Also list the last request of operations that are already decided or finished
+        /// Also list closed requests: the most recent one of each operation that is decided or
+        /// finished
         ///
         /// The audit log has the complete history of requests.
         #[arg(long)]
@@ -54,7 +55,8 @@ pub enum Verb {
     },
     /// Withdraw your own approval, as long as Regent has not acted on it
     Withdraw(VoteArgs),
-    /// Approve a declaration change that needs approval; an operator then applies the same file
+    /// Approve a risky change to a service's declaration; an operator then applies the same file
+    /// with `regent services apply`
     Allow {
         /// Declaration file to approve; `-` reads stdin
         #[arg(short, long, value_name = "FILE")]

@@ -57,7 +57,7 @@ Example: export only the records that were added since an earlier export
 ")]
     Export {
         /// Number of the first record to export; 0: the oldest retained record
-        #[arg(long, default_value_t = 0)]
+        #[arg(long, value_name = "NUMBER", default_value_t = 0)]
         from: u64,
         /// File to write; default: stdout
         #[arg(long, value_name = "FILE")]
@@ -69,13 +69,19 @@ Example: export only the records that were added since an earlier export
 #[derive(Clone, Debug, clap::Args)]
 pub struct Range {
     /// Show this many of the newest records
-    #[arg(long, default_value_t = 50, conflicts_with = "from")]
+    #[arg(long, value_name = "N", default_value_t = 50, conflicts_with = "from")]
     pub last: u64,
     /// Show the records starting at this number
-    #[arg(long)]
+    #[arg(long, value_name = "NUMBER")]
     pub from: Option<u64>,
     /// With --from: show at most this many records
-    #[arg(long, default_value_t = 0, requires = "from", hide_default_value = true)]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 0,
+        requires = "from",
+        hide_default_value = true
+    )]
     pub limit: u64,
 }
 

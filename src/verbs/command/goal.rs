@@ -21,10 +21,12 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// The options that both verbs have.
 #[derive(Debug, clap::Args)]
 pub struct Follow {
-    /// Only show what would happen; exit with 1 if the primary would not change as requested
+    /// Only show what would happen; exit with 1 if the requested change of primary would not
+    /// succeed
     #[arg(long, conflicts_with = "wait")]
     pub dry_run: bool,
-    /// Wait for a test commit on the new primary; exit with 1 if it did not change as requested
+    /// Wait until the new primary has committed a test write; exit with 1 if the primary did not
+    /// change as requested
     #[arg(long)]
     pub wait: bool,
     /// With --wait: stop waiting after this time, and exit with 1. The operation continues

@@ -98,7 +98,7 @@ pub struct Add {
     #[arg(long, default_value = "", hide_default_value = true)]
     pub host: String,
     /// Failover priority: higher values are preferred as primary, and 0 is never promoted
-    #[arg(long, default_value_t = 100)]
+    #[arg(long, value_name = "N", default_value_t = 100)]
     pub priority: u32,
 }
 

@@ -22,9 +22,10 @@ const ADD_ONE: &str = "add [[notify.receivers]] to the configuration file of eve
 /// The verbs of `notify`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Send a test alert and its resolution from every coordinator, since any can become the leader
+    /// Send a test alert, and then its resolution, from every coordinator to the notification
+    /// receivers
     Test {
-        /// Test only this receiver
+        /// Test only this notification receiver, by its name in the coordinators' configuration
         receiver: Option<String>,
     },
     /// Show the open alerts, and the undelivered notifications of each receiver

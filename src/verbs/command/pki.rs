@@ -89,7 +89,7 @@ Processes reload their files automatically within seconds. `check` lists the pro
 not loaded the current bundle.crt. If a step is interrupted, you can run it again.
 ")]
     Rotate {
-        /// Step of the rotation to run
+        /// Step of the CA replacement to run
         #[arg(value_enum)]
         step: Step,
         /// Directory of the certificate authority

@@ -57,7 +57,7 @@ pub struct Switchover {
     /// Time zone of --at, such as Europe/Berlin
     #[arg(long, value_name = "NAME", requires = "at")]
     pub time_zone: Option<String>,
-    /// Start even during a change freeze
+    /// Start even during a change freeze (see `regent freeze`)
     #[arg(long, alias = "override")]
     pub override_freeze: bool,
     #[command(flatten)]
@@ -101,7 +101,7 @@ pub struct Failover {
     /// Confirm that the current primary is to be fenced (forcibly stopped), even if it is healthy
     #[arg(long)]
     pub yes: bool,
-    /// Start even during a change freeze
+    /// Start even during a change freeze (see `regent freeze`)
     #[arg(long, alias = "override")]
     pub override_freeze: bool,
     #[command(flatten)]

@@ -30,7 +30,7 @@ use crate::render::{Format, json, role, text};
 /// The verbs.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Declare a service, or change its declaration
+    /// Create or change a service from its declaration (a TOML file)
     #[command(after_help = "\
 Examples:
   regent services template > orders.toml
@@ -59,7 +59,8 @@ the line, the key and how to fix it.
     Delete {
         /// Name of the service
         name: String,
-        /// Delete the service only if it was last changed at this revision
+        /// Delete the service only if it is still at this revision number, that is, nobody has
+        /// changed it since
         #[arg(long, value_name = "N")]
         expect_revision: Option<u64>,
         /// Confirm the deletion

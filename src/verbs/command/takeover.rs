@@ -36,7 +36,8 @@ pub struct Args {
     /// Reason, which is recorded in the audit log
     #[arg(long)]
     reason: String,
-    /// Only open the approval request; the service keeps following the source
+    /// Only request approval for the takeover; the service keeps replicating from the external
+    /// primary
     #[arg(long)]
     prepare: bool,
     /// Stop waiting after this time, with exit code 1. The takeover continues

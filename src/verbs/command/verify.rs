@@ -34,7 +34,7 @@ The exit code is 0 only if all data was compared and is identical on all instanc
 keep writing during the verification. To stop it, run `regent operations abort`.
 ")]
 pub struct Args {
-    /// A service, or a pair of sites
+    /// Name of a service, or of an active-active pair of sites
     service: String,
     /// Also check tables and indexes for damage, with amcheck
     #[arg(long)]
@@ -88,7 +88,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
             Err(CliError::refused(format!("verification {id} was aborted")))
         }
         VerificationState::Incomplete => {
-            Err(CliError::refused(format!("a part of {service} was not compared"))
+            Err(CliError::refused(format!("some data of {service} was not compared"))
                 .hint("fix the causes that the report lists, and verify again"))
         }
         _ => Err(CliError::refused(format!("the copies of {service} differ"))

@@ -58,8 +58,9 @@ pub struct Args {
     /// Wait until this host (its locality.host) can be rebooted without harming any service
     #[arg(long, value_name = "[[REGION/]ZONE/]HOST", conflicts_with = "services")]
     can_reboot: Option<String>,
-    /// Accept this impact if waiting cannot avoid it, as in a service with only two instances
-    #[arg(long, value_name = "COST", requires = "stop")]
+    /// With --can-stop or --can-reboot: consider the stop safe despite this impact, if waiting
+    /// cannot avoid it (for example, with only two instances)
+    #[arg(long, value_name = "IMPACT", requires = "stop")]
     allow: Option<stop::Cost>,
 }
 

@@ -88,7 +88,8 @@ pub struct Reinit {
     pub service: String,
     /// The standby to clone again
     pub instance: String,
-    /// Allow deleting the old data before the clone, even if no other standby has the data
+    /// Allow deleting this standby's data directory before the new clone is made, even if no other
+    /// standby has the data
     #[arg(long)]
     pub discard: bool,
     /// Confirm that the data of this standby may be replaced

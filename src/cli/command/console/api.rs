@@ -133,7 +133,7 @@ impl Console {
                 async move { Ok(notify::as_json(&notify::fetch(source.leader()?).await?)) }.boxed()
             }
             "audit" => screens::audit(source, id).boxed(),
-            _ => std::future::ready(Err(CliError::usage("there is no such screen"))).boxed(),
+            _ => std::future::ready(Err(CliError::usage("the console has no such page"))).boxed(),
         });
         let life =
             if matches!(name, "report" | "recovery" | "audit" | "notify") { CALM } else { LIVE };

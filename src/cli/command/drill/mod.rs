@@ -26,7 +26,7 @@ use crate::render::drill as render;
 /// The verbs of `drill`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Run a drill, measure it as a client, and print its report
+    /// Run a disaster recovery drill, and report the downtime and data loss that a client sees
     Run(run::Args),
     /// Schedule a drill to run automatically in the time window of its plan
     Add(schedule::AddArgs),
@@ -38,7 +38,7 @@ pub enum Verb {
         #[arg(long)]
         reason: String,
     },
-    /// Run a service's scheduled drills when due, measuring from this host
+    /// Run a service's scheduled drills when they are due, and measure downtime from this host
     Probe(schedule::ProbeArgs),
     /// List drills and drill schedules
     List {

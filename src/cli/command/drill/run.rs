@@ -47,7 +47,8 @@ Exit codes: 0 passed, 1 any other outcome, 2 invalid plan, 3 no coordinator is r
 pub struct Args {
     /// The drill's plan file; `regent drill template` prints an example
     file: PathBuf,
-    /// If another drill or a cooldown blocks this drill, wait as long as its time window is open
+    /// If another drill is running or ended too recently, wait to start until the time window in
+    /// the plan closes
     #[arg(long)]
     wait: bool,
     /// Also write the report to this file: HTML if the name ends in .html, otherwise Markdown
@@ -60,8 +61,8 @@ pub struct Args {
 /// The options of the host that measures.
 #[derive(Debug, clap::Args)]
 pub struct Host {
-    /// Connection string for the probe's test writes. Without a host, the probe connects to the
-    /// current primary
+    /// Connection string for the drill's test writes. If it has no host, they go to the current
+    /// primary
     #[arg(
         long,
         env = "REGENT_DSN",
@@ -73,15 +74,17 @@ pub struct Host {
     /// CA certificate of the database servers; enables TLS
     #[arg(long, env = "PGSSLROOTCERT", value_name = "FILE")]
     dsn_ca: Option<PathBuf>,
-    /// Driver for the probe's writes, if the service has `engine = "driver"` [default: the Valkey
-    /// driver]
+    /// Adapter program that makes the test writes to a database other than PostgreSQL [default:
+    /// Regent's adapter for Valkey]
+    ///
+    /// Applies only to a service that is declared with `engine = "driver"`.
     #[arg(long, env = "REGENT_DRIVER", value_name = "COMMAND")]
     driver: Option<String>,
-    /// Settings for --driver, including the probe's login, as a JSON object
+    /// Settings for the --driver program, as a JSON object, including the login for test writes
     #[arg(long, env = "REGENT_DRIVER_SETTINGS", hide_env_values = true, value_name = "JSON",
           default_value = "{}", value_parser = driver::parse_settings)]
     driver_settings: serde_json::Value,
-    /// File with restore recipes (how to restore and check a backup on this host), for a plan that
+    /// File that describes how to restore and check a backup on this host; needed if the drill
     /// restores a backup
     #[arg(long, value_name = "FILE")]
     pub recipes: Option<PathBuf>,

@@ -52,7 +52,7 @@ The command runs until you stop it. You can run several probes for one service; 
 measures each drill.
 ")]
 pub struct ProbeArgs {
-    /// The service whose scheduled drills this probe runs
+    /// The service whose scheduled drills to run
     service: String,
     #[command(flatten)]
     host: Host,

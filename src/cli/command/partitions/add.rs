@@ -35,7 +35,7 @@ refills the sites: a site reloads the other site's partitions. A refill continue
 interrupt the command.
 ")]
 pub struct Args {
-    /// Name of the pair of sites
+    /// Name of the pair (the two sites that replicate to each other)
     pair: String,
     /// Connection string of a superuser, without host and database
     #[arg(long, default_value = "")]
@@ -46,7 +46,8 @@ pub struct Args {
     /// CA certificate of the database servers; enables TLS
     #[arg(long, env = "PGSSLROOTCERT", value_name = "FILE")]
     dsn_ca: Option<PathBuf>,
-    /// Discard the existing rows of new tables in the site that owns no partition
+    /// Delete the existing rows of the newly added tables at the site that owns no partition (that
+    /// may write no rows); they are replaced with the other site's rows
     #[arg(long)]
     discard: bool,
     /// Do not wait until both sites are replicating
@@ -92,8 +93,9 @@ async fn pass(context: &Context, cluster: &Cluster, args: &Args) -> Outcome<(v1:
         discard: args.discard,
     };
     let added = add(wish, &|step| context.out.note(&step)).await.map_err(|error| {
-        let error = CliError::refused(format!("cannot add the tables of {}", spec.name))
-            .because(error.to_string());
+        let error =
+            CliError::refused(format!("cannot set up replication for the tables of {}", spec.name))
+                .because(error.to_string());
         error.hint("fix the problem and run the command again; it continues from where it stopped")
     })?;
     Ok((pair, added))

@@ -36,7 +36,8 @@ pub struct CheckArgs {
     /// CA certificate of the database server; enables TLS
     #[arg(long, env = "PGSSLROOTCERT", value_name = "FILE")]
     dsn_ca: Option<PathBuf>,
-    /// The integer column that identifies the partition of each row
+    /// The integer column that assigns each row to a partition (a set of rows that only one site
+    /// may write)
     #[arg(long, default_value = "part", value_parser = column)]
     column: String,
     /// Tables that only one site writes and both sites read, such as currencies or logins

@@ -27,12 +27,13 @@ Examples:
 If a hand-over cannot succeed, it is aborted, and the partition stays with its current owner.
 ")]
 pub struct Args {
-    /// PAIR/PARTITION, or PAIR for all its partitions
+    /// The partition to move, such as shop/emea, or only the name of the pair of sites to move all
+    /// its partitions
     what: String,
-    /// The site that becomes the owner
+    /// The site that accepts the partition's writes from now on
     #[arg(long, value_name = "SITE", required_unless_present = "home")]
     to: Option<String>,
-    /// Move each partition back to its declared home site
+    /// Move each partition back to its home site, as set in the pair's declaration
     #[arg(long, conflicts_with = "to")]
     home: bool,
     /// Reason to record in the audit log

@@ -16,12 +16,12 @@ use crate::error::Outcome;
 /// The verbs of `partitions`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Check whether a schema is ready for two sites, and print the SQL to fix it
+    /// Check whether a schema is ready for active-active replication, and print the SQL to fix it
     Check(check::CheckArgs),
-    /// Set up write guards and replication for a pair's tables. Run it at setup and after every
-    /// schema migration
+    /// Replicate the tables between two sites, and restrict each site to writing its own rows. Run
+    /// this at setup and after every schema migration
     Add(add::Args),
-    /// Show the owner of each partition, and the state of both sites
+    /// Show which site may write each partition (set of rows), and the state of both sites
     List {
         /// Show only this pair of sites [default: all pairs]
         #[arg(default_value = "", hide_default_value = true)]
@@ -29,21 +29,21 @@ pub enum Verb {
         #[command(flatten)]
         read: Read,
     },
-    /// Hand a partition over to the other site, without losing data
+    /// Make the other site the writer of a partition (a set of rows), without losing data
     Move(hand_over::Args),
-    /// Request approval to give up a site and move its partitions to the other
+    /// Request approval to give up a failed site, so that the other site accepts all writes
     Takeover(OfSite),
-    /// Make a site reload the other site's partitions. A lost site then cannot export its
-    /// unreplicated transactions
+    /// Make a site copy again all rows that the other site owns. If the site was given up in a
+    /// takeover, it can then no longer export the transactions that it never replicated
     Refill(OfSite),
 }
 
 /// Options of the verbs for one site.
 #[derive(Debug, clap::Args)]
 pub struct OfSite {
-    /// Name of the pair of sites
+    /// Name of the pair (the two sites that replicate to each other)
     pair: String,
-    /// The site to give up or to refill
+    /// The site to give up (`takeover`), or whose data to reload (`refill`)
     site: String,
     /// Reason to record in the audit log
     #[arg(long)]

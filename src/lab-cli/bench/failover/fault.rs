@@ -18,12 +18,12 @@ use crate::lab::{Operator, connect, from_lab};
 pub enum Fault {
     /// SIGKILL to the postmaster only
     Postmaster,
-    /// SIGKILL to PostgreSQL, fencer and agent at once
+    /// SIGKILL to PostgreSQL, Regent's agent and its watchdog process (the fencer) at once
     #[default]
     Host,
     /// A planned switchover
     Switchover,
-    /// SIGSTOP to PostgreSQL, fencer and agent; SIGCONT later
+    /// SIGSTOP to PostgreSQL, Regent's agent and its watchdog process; SIGCONT later
     Freeze,
     /// SIGSTOP to the postmaster only: open sessions continue, but new ones cannot start
     FreezePostmaster,
@@ -151,9 +151,11 @@ impl Fault {
                 .hint("create a lab with at least 2 instances"));
         }
         if lab.nodes.len() < 3 && self == Self::LeaderAndHost {
-            return Err(CliError::usage("cannot fail a coordinator in this lab")
-                .because("the remaining coordinators would not be a majority")
-                .hint("create a lab with 3 or 5 coordinators"));
+            return Err(CliError::usage(
+                "cannot inject a coordinator failure in this test cluster",
+            )
+            .because("the remaining coordinators would not be a majority")
+            .hint("create a lab with 3 or 5 coordinators"));
         }
         Ok(())
     }

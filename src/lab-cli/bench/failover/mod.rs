@@ -43,29 +43,33 @@ Example:
 The last line of -o json has the time without writes (p50_ms, max_ms), lost_rows, and every run.
 ")]
 pub struct Args {
-    /// Directory of the lab; its processes are killed and restarted
+    /// Directory of a test cluster from `regent lab up`; the benchmark kills and restarts its
+    /// processes
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
     /// Fault to inject on the primary
     #[arg(long, value_enum, default_value_t)]
     pub fault: Fault,
-    /// Also fail the coordinator in the primary's zone, as if they shared a host (with --fault
-    /// host, freeze or drop)
+    /// Also fail the coordinator in the primary's zone, as if it ran on the primary's host. ROLE is
+    /// its Raft role at that time (needs --fault host, freeze or drop)
     #[arg(long, value_enum, value_name = "ROLE")]
     pub with_node: Option<NodeRole>,
-    /// For `--fault switchover`: the regions that the runs move the primary to, in turn
+    /// With `--fault switchover`: regions to move the primary to, one per run, in rotation
     #[arg(long, value_name = "us,eu", value_delimiter = ',')]
     pub to_region: Vec<String>,
-    /// Number of runs
-    #[arg(long, default_value_t = 5)]
+    /// Number of times to repeat the measurement
+    #[arg(long, value_name = "N", default_value_t = 5)]
     pub runs: usize,
-    /// How the client connects to the primary
-    #[arg(long, value_enum, default_value_t)]
+    /// How the test client reaches the primary: directly, by trying each database host, or through
+    /// a proxy
+    #[arg(long, value_name = "METHOD", value_enum, default_value_t)]
     pub through: Through,
-    /// Duration of a temporary fault (freeze, coordinators, cuts)
-    #[arg(long, default_value = "5s", value_parser = crate::duration::parse)]
+    /// How long the fault lasts, with --fault freeze, freeze-postmaster, coordinators, cut or
+    /// cut-one
+    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = crate::duration::parse)]
     pub hold: Duration,
-    /// Wait this long, plus up to 50% at random, before each fault, so that the agents become idle
+    /// Wait this long (plus up to 50% at random) before each fault, to measure a failover that
+    /// starts from an idle cluster
     #[arg(long, value_name = "TIME", value_parser = crate::duration::parse)]
     pub undisturbed: Option<Duration>,
 }

@@ -96,7 +96,7 @@ pub async fn once(
     let primary = view
         .primary()
         .and_then(|seen| databases.instance(&seen.id))
-        .ok_or_else(|| CliError::internal("the lab has no primary"))?;
+        .ok_or_else(|| CliError::internal("the test cluster has no primary"))?;
     let old = databases.instances.iter().position(|one| one.id == primary.id).unwrap_or(0);
     let operator = Operator::of(lab)?;
     let before = operator.newest().await.map_or(0, |one| one.id);

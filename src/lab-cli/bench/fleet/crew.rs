@@ -64,7 +64,10 @@ impl Played {
         while self.primary().is_none_or(|at| Some(at) == former) {
             if begun.elapsed() >= SERVES_WITHIN {
                 let what = format!("service {} got no primary", self.name);
-                return Err(CliError::unreachable("cannot measure this fleet").because(what));
+                return Err(CliError::unreachable(
+                    "cannot run the benchmark with these simulated services",
+                )
+                .because(what));
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
@@ -283,7 +286,10 @@ impl Crew {
         let Some(lost) = played.primary() else {
             let what =
                 format!("service {} lost its primary although no fault was injected", played.name);
-            return Err(CliError::unreachable("cannot measure this fleet").because(what));
+            return Err(CliError::unreachable(
+                "cannot run the benchmark with these simulated services",
+            )
+            .because(what));
         };
         let (one, client, handle) = &mut played.instances[lost];
         handle.abort();

@@ -42,20 +42,20 @@ killed and restarted, and then a zone with a third of the primaries stops respon
 are removed at the end.
 ")]
 pub struct Args {
-    /// Directory of a lab that was created with --nodes-only
+    /// Directory of a test cluster that was created with `regent lab up --nodes-only`
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
-    /// Number of services; give several numbers to measure each fleet size
+    /// Number of simulated services; separate several numbers with commas to measure each in turn
     #[arg(long, value_name = "N,...", value_delimiter = ',', default_value = "33,333",
           value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub services: Vec<u32>,
-    /// How long to measure the idle fleet
+    /// How many seconds to measure the coordinators' load while no service fails
     #[arg(long, default_value_t = 10)]
     pub seconds: u64,
-    /// Number of primaries to fail afterwards, one at a time
-    #[arg(long, default_value_t = 10)]
+    /// Number of failovers to trigger, one at a time, after the load has been measured
+    #[arg(long, value_name = "N", default_value_t = 10)]
     pub failovers: usize,
-    /// Do not kill the leader before the zone failure
+    /// Skip the step that kills the leading coordinator before the simulated zone failure
     #[arg(long)]
     pub spare_leader: bool,
 }
@@ -125,7 +125,10 @@ impl Fleet<'_> {
         if limit < files {
             let why =
                 format!("{services} services need {files} open files, and `ulimit -Hn` is {limit}");
-            return Err(CliError::unreachable("cannot measure this fleet").because(why));
+            return Err(CliError::unreachable(
+                "cannot run the benchmark with these simulated services",
+            )
+            .because(why));
         }
         let begun = Instant::now();
         self.crew.grow_to(services, self.lab, &self.client, &self.bar).await?;
@@ -302,8 +305,9 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
             fleet.say("removing the services as their leases expire");
             fleet.crew.dismiss(&fleet.client).await
         }
-        left => {
-            Err(CliError::unreachable(format!("{left} primaries were not replaced")).hint(hint))
-        }
+        left => Err(CliError::unreachable(format!(
+            "{left} failed primaries were not replaced by a standby"
+        ))
+        .hint(hint)),
     }
 }

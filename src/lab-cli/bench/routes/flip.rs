@@ -84,7 +84,8 @@ impl<'a> Flips<'a> {
             not_well(wait_redundant(&self.lab, REDUNDANT, &|_| {}).await.map_err(Into::into))?;
         let databases = self.lab.databases.clone();
         let primary = view.primary().and_then(|seen| databases.as_ref()?.instance(&seen.id));
-        let primary = primary.ok_or_else(|| CliError::internal("the lab has no primary"))?.clone();
+        let primary =
+            primary.ok_or_else(|| CliError::internal("the test cluster has no primary"))?.clone();
         let (mut prober, mut old) = (None, None);
         if let Some(address) = &self.args.address {
             let stream = within(Duration::from_secs(10), || probe::open(address)).await;

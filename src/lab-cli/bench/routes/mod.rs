@@ -35,21 +35,26 @@ In the last line of -o json, p50_ms and max_ms are measured from when the new wr
 cut_p50_ms and cut_max_ms run from when the old route closes until an open session is disconnected.
 ")]
 pub struct Args {
-    /// Directory of the lab; the benchmark changes its primary
+    /// Directory of a test cluster from `regent lab up`; the benchmark changes its primary
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
-    /// The write port of a proxy
+    /// Address at which the proxy to measure accepts connections for the primary
     #[arg(long, value_name = "HOST:PORT", required_unless_present = "watchers")]
     pub address: Option<String>,
-    /// Measure this many route watchers instead of a proxy
+    /// Instead of a proxy, measure this many clients that subscribe to changes of the primary
     #[arg(long, value_name = "N", conflicts_with = "address",
           value_parser = clap::value_parser!(u32).range(1..=50_000))]
     pub watchers: Option<u32>,
-    /// Number of connections that the watchers share
-    #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    /// Number of connections to the coordinators, shared by all --watchers clients
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 12,
+        value_parser = clap::value_parser!(u32).range(1..=1_000)
+    )]
     pub connections: u32,
-    /// Number of runs
-    #[arg(long, default_value_t = 30)]
+    /// Number of times to repeat the measurement
+    #[arg(long, value_name = "N", default_value_t = 30)]
     pub runs: usize,
     /// How the primary is changed (switchover, freeze, host)
     #[arg(long, value_enum, default_value_t = Fault::Switchover)]

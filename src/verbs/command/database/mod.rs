@@ -111,7 +111,7 @@ pub struct Restore {
     /// Time zone of --to, if the timestamp does not include one
     #[arg(long, value_name = "ZONE")]
     time_zone: Option<String>,
-    /// Restore from the archive of this other service
+    /// Restore from the backups and WAL archive of this other service
     #[arg(long, value_name = "SERVICE", conflicts_with = "from_delayed")]
     of: Option<String>,
     /// Restore from this delayed standby instead of the archive
@@ -124,7 +124,7 @@ pub struct Restore {
     /// undamaged one
     #[arg(long, value_name = "ID", conflicts_with = "from_delayed")]
     backup: Option<String>,
-    /// Test the restore on a temporary copy, and list what would be lost
+    /// Only test the restore on a temporary copy, and list what a real restore would lose
     #[arg(long, conflicts_with_all = ["yes", "dry_run"])]
     rehearse: bool,
 }
@@ -137,9 +137,14 @@ pub struct Upgrade {
     /// Major version of PostgreSQL to upgrade to
     #[arg(long, value_name = "VERSION")]
     to: u32,
-    /// Upgrade method. logical: writes pause for seconds; physical: writes pause while pg_upgrade
-    /// runs
-    #[arg(long, default_value = "logical", value_parser = ["logical", "physical"])]
+    /// Upgrade method: `logical` (logical replication; writes pause for seconds) or `physical`
+    /// (writes pause while pg_upgrade runs)
+    #[arg(
+        long,
+        value_name = "METHOD",
+        default_value = "logical",
+        value_parser = ["logical", "physical"]
+    )]
     way: String,
     /// Test the upgrade on a temporary copy of the data
     #[arg(long, conflicts_with_all = ["yes", "dry_run"])]

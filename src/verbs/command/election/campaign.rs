@@ -55,13 +55,18 @@ pub struct Args {
     #[arg(long, default_value = "", hide_default_value = true)]
     pub value: String,
     /// Time after which the lease expires unless it is renewed
-    #[arg(long, default_value = "10s", value_parser = crate::duration::parse)]
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = crate::duration::parse)]
     pub ttl: Duration,
     /// Time that this client needs to stop its work when it loses the lease
-    #[arg(long, default_value = "250ms", value_parser = crate::duration::parse)]
+    #[arg(
+        long,
+        value_name = "TIME",
+        default_value = "250ms",
+        value_parser = crate::duration::parse
+    )]
     pub fence_budget: Duration,
     /// Priority in the queue; the candidate with the highest priority is elected first
-    #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
+    #[arg(long, value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
     pub priority: i32,
     /// Region in which this client runs
     #[arg(long, default_value = "", hide_default_value = true)]
@@ -70,7 +75,7 @@ pub struct Args {
     #[arg(long, default_value = "", hide_default_value = true)]
     pub zone: String,
     /// Description of this client, which `regent election show` displays
-    #[arg(long, default_value = "regent cli", hide_default_value = true)]
+    #[arg(long, value_name = "TEXT", default_value = "regent cli", hide_default_value = true)]
     pub label: String,
     /// Wait until this client is elected, and keep renewing the lease
     #[arg(long)]

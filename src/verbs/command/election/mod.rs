@@ -32,12 +32,14 @@ that is still running resigns automatically on SIGTERM or Ctrl-C.
         /// Name of the election
         election: String,
         /// ID of the session that resigns
-        #[arg(long)]
+        #[arg(long, value_name = "ID")]
         session: u64,
-        /// Nonce of the session (the random number that `campaign` printed), in hexadecimal
-        #[arg(long, value_parser = parse_nonce)]
+        /// The session's random hexadecimal number (nonce), as printed by `regent election campaign
+        /// -o json`
+        #[arg(long, value_name = "HEX", value_parser = parse_nonce)]
         nonce: u64,
-        /// Resign only if the session leads with this epoch, such as 1.1043
+        /// Resign only if the session is still the leader in this epoch (term of leadership), such
+        /// as 1.1043
         #[arg(long, value_parser = parse_epoch)]
         epoch: Option<v1::Epoch>,
     },
@@ -72,9 +74,9 @@ Example:
         /// Name of the election
         election: String,
         /// ID of the leader's session
-        #[arg(long)]
+        #[arg(long, value_name = "ID")]
         session: u64,
-        /// Epoch of the leader, such as 1.1043
+        /// The leader's epoch (the number of its term of leadership), such as 1.1043
         #[arg(long, value_parser = parse_epoch)]
         epoch: v1::Epoch,
         /// Value to publish
@@ -86,7 +88,8 @@ Example:
 /// How fresh an answer must be.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Read {
-    /// Accept data that is up to this old; default: always read the latest state (linearizable)
+    /// Accept an answer that is out of date by at most this time, such as 5s; default: always read
+    /// the latest state
     #[arg(long, value_parser = crate::duration::parse, value_name = "DURATION")]
     pub max_age: Option<std::time::Duration>,
 }

@@ -28,7 +28,8 @@ pub struct Prefer {
     /// Preferred region
     #[arg(long, default_value = "", hide_default_value = true)]
     pub region: String,
-    /// Proceed only if the election was last changed at this revision
+    /// Proceed only if the election is still at this revision number, that is, it has not changed
+    /// since
     #[arg(long, value_name = "REVISION")]
     pub expect_revision: Option<u64>,
 }
@@ -42,7 +43,8 @@ resource that checks epochs therefore needs no reset.
 pub struct Delete {
     /// Name of the election
     pub election: String,
-    /// Proceed only if the election was last changed at this revision
+    /// Proceed only if the election is still at this revision number, that is, it has not changed
+    /// since
     #[arg(long, value_name = "REVISION")]
     pub expect_revision: Option<u64>,
 }

@@ -49,10 +49,11 @@ pub struct Evacuate {
     #[arg(long = "to-region", alias = "to", value_name = "REGION")]
     #[arg(default_value = "", hide_default_value = true)]
     to: String,
-    /// Fail over if a primary is unreachable. A loss above the service's loss bound needs approval
+    /// Fail over if a primary is unreachable. A failover that could lose more data than the
+    /// service's policy allows waits for approval
     #[arg(long = "allow-failover", alias = "forced")]
     forced: bool,
-    /// Start even during a change freeze
+    /// Start even during a change freeze (see `regent freeze`)
     #[arg(long, alias = "override", requires = "forced")]
     override_freeze: bool,
     #[command(flatten)]
@@ -95,7 +96,12 @@ struct How {
     #[arg(long, requires = "dry_run")]
     check: bool,
     /// Maximum number of primaries that move at the same time, each to a different host
-    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=64))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 4,
+        value_parser = clap::value_parser!(u8).range(1..=64)
+    )]
     parallel: u8,
     /// Reason for this action, which is recorded in the audit log
     #[arg(

@@ -18,14 +18,14 @@ use crate::render::{question, text};
 /// The verbs of `moves`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// List evacuations and failbacks, and the evacuated (closed) areas that failovers avoid
+    /// List evacuations and failbacks, and the evacuated regions and zones, which failovers avoid
     List,
-    /// Show the progress of an evacuation or failback, and what still depends on its area
+    /// Show the progress of an evacuation or failback, and what still depends on its region or zone
     Show {
         /// Number of the evacuation or failback, as `regent moves list` shows it
         id: u64,
     },
-    /// Retry the services whose primary has not moved yet
+    /// Continue an evacuation or failback by retrying the primaries that have not moved yet
     Resume {
         /// Number of the evacuation or failback, as `regent moves list` shows it
         id: u64,
@@ -37,13 +37,15 @@ pub enum Verb {
         /// Name of the service
         service: String,
     },
-    /// Stop moving primaries, and allow them in the area again. Moved primaries do not return
+    /// Abort an evacuation or failback, and allow primaries in its region or zone again. Primaries
+    /// that have already moved are not moved back
     Abort(Which),
     /// Approve all failovers of an evacuation whose possible data loss is within --max-loss
     Approve {
         #[command(flatten)]
         which: Which,
-        /// Maximum data loss for each service tier, as a time span, such as 0=95s,1=5m,2=any
+        /// Maximum span of lost commits for each service tier; 0=95s,1=any allows 95 seconds in
+        /// tier 0, and any loss in tier 1
         #[arg(long, value_name = "TIER=TIME,...", required = true)]
         #[arg(value_delimiter = ',', value_parser = ceiling)]
         max_loss: Vec<(u32, u64)>,
@@ -150,8 +152,11 @@ async fn approve(context: &Context, cluster: &Cluster, request: v1::ApproveMoveR
     let answer = cluster.call("approve the move", method::APPROVE_MOVE, &request);
     let v1::ApproveMoveResponse { approved, refused, .. } = answer.await?;
     if approved.is_empty() && refused.is_empty() {
-        return Err(CliError::refused(format!("move {} has no open approval request", request.id))
-            .hint("`regent moves show` shows the progress of each service"));
+        return Err(CliError::refused(format!(
+            "evacuation {} has no open approval request",
+            request.id
+        ))
+        .hint("`regent moves show` shows the progress of each service"));
     }
     context.out.value(
         || json!({ "approved": approved, "refused": refused }),

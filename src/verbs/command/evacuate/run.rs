@@ -67,7 +67,7 @@ pub async fn all(
         None if stay == 0 => Ok(()),
         None => Err(CliError::refused(format!("{} cannot move", count(stay as u64, "service")))
             .hint("fix the obstacles that the plan shows, and run this command again")),
-        Some(service) => Err(CliError::refused(format!("{service} did not move"))
+        Some(service) => Err(CliError::refused(format!("the primary of {service} did not move"))
             .because(format!("{} moved, {} not started", count(moved, "service"), waiting.len()))
             .hint("see `regent operations show`, fix the cause, and run this command again")),
     }
@@ -93,7 +93,10 @@ async fn one(cluster: &Cluster, step: &Step, to: &str, reason: &str) -> Outcome<
         {
             return match row.to == to {
                 true => Ok(begun.elapsed()),
-                false => Err(CliError::refused(format!("operation {id} ended as {}", row.phase))),
+                false => Err(CliError::refused(format!(
+                    "operation {id} did not move the primary; it ended as {}",
+                    row.phase
+                ))),
             };
         }
         sleep(LOOK_AGAIN).await;

@@ -85,8 +85,8 @@ Examples:
         #[arg(long)]
         reason: String,
     },
-    /// Clear the problem that a failover left in `regent status`: lost commits, or an old primary
-    /// that may still run
+    /// Acknowledge that a failover lost commits, or confirm that its old primary has stopped, so
+    /// that `regent status` stops reporting the problem
     Acknowledge {
         /// The service, or the number of a failover
         service: String,

@@ -63,10 +63,10 @@ pub struct Args {
     /// Also offer every database on the standbys, under its name plus this suffix, such as `_ro`
     ///
     /// Use these databases for read-only sessions. This needs PgBouncer 1.17 or later.
-    #[arg(long, value_name = "ENDING")]
+    #[arg(long, value_name = "SUFFIX")]
     pub read_ending: Option<String>,
     /// Additional PgBouncer settings for every database entry, such as pool_size=20
-    #[arg(long, value_name = "WORDS", default_value = "")]
+    #[arg(long, value_name = "KEY=VALUE", default_value = "")]
     pub settings: String,
     /// Connection string for PgBouncer's admin console
     ///
@@ -74,12 +74,12 @@ pub struct Args {
     /// operating system user as PgBouncer. For another user, set the password in PGPASSWORD.
     #[arg(
         long,
-        value_name = "STRING",
+        value_name = "DSN",
         default_value = "host=/var/run/postgresql port=6432 user=pgbouncer"
     )]
     pub admin: String,
     /// Maximum time to keep clients paused while no instance accepts writes
-    #[arg(long, default_value = "30s", value_parser = crate::duration::parse)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = crate::duration::parse)]
     pub pause_limit: Duration,
     /// Name under which `regent routes` lists this process; default: pgbouncer-sync-PID@HOST
     #[arg(long, value_name = "NAME")]

@@ -31,7 +31,7 @@ Examples:
 pub struct Args {
     /// Name of the service
     pub service: String,
-    /// Load balancer or driver to configure
+    /// Load balancer or client library to print a configuration for
     #[arg(long, value_enum)]
     pub format: Format,
     /// Listen address for writes (haproxy, envoy, pgbouncer)
@@ -81,13 +81,14 @@ pub struct Args {
     #[arg(long, value_name = "PORT")]
     #[arg(hide_short_help = true)]
     pub check_port: Option<u16>,
-    /// Name under which `regent routes` lists the client; default: the format (envoy, grpc)
+    /// Name under which `regent routes` lists this proxy or client; default: the value of --format
+    /// (envoy, grpc)
     #[arg(long, value_name = "NAME")]
     pub id: Option<String>,
     /// Region of the clients, so that reads prefer nearby instances (envoy, grpc)
     #[arg(long, default_value = "")]
     pub region: String,
-    /// Zone of the clients (envoy, grpc)
+    /// Zone of the clients, so that reads prefer nearby instances (envoy, grpc)
     #[arg(long, default_value = "")]
     pub zone: String,
     /// One address that reaches all coordinators, instead of a list of their addresses (grpc)
@@ -165,7 +166,9 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let v1::Routes { instances, partition, .. } = answer.routes.unwrap_or_default();
     if !partition.is_empty() && args.format.dialect().is_some() && !args.reads {
         return Err(CliError::refused("a connection string cannot follow a partition's owner")
-            .because("a driver only checks whether a server accepts writes, and both sites do")
+            .because(
+                "a client library only checks whether a server accepts writes, and both sites do",
+            )
             .hint("use a load balancer, or export the string for the partition's home site"));
     }
     let round_trip = match args.round_trip_ms {

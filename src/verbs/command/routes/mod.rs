@@ -35,10 +35,10 @@ pub struct Args {
     /// Name of the service
     #[arg(required = true)]
     pub service: Option<String>,
-    /// Rank read routes for a client in this region
+    /// List the servers for reads in the order that a client in this region should prefer them
     #[arg(long, default_value = "")]
     pub region: String,
-    /// Rank read routes for a client in this zone
+    /// List the servers for reads in the order that a client in this zone should prefer them
     #[arg(long, default_value = "")]
     pub zone: String,
     /// Show the routes, and show them again whenever they change
