@@ -60,7 +60,7 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
     PolicyKey { name: "on_coordinator_loss", kind: Word(|it| &mut it.on_coordinator_loss),
         comment: "without coordinators, hold: keep running while standbys acknowledge | stop: stop",
         meaning: "what happens when the primary cannot reach any coordinator. `\"hold\"`: the primary \
-            [keeps running while its standbys acknowledge](coordinator-outage.md#what-happens-when-the-coordinators-are-down). \
+            [keeps running while its standbys acknowledge](coordinator-outage.md). \
             `\"stop\"`: the primary stops when its lease expires", ..KEY },
     PolicyKey { name: "max_failover_scope", kind: Word(|it| &mut it.max_failover_scope),
         guard: IfWeaker(11, |was, now| now.max_failover_scope > was.max_failover_scope),
@@ -70,8 +70,9 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
     PolicyKey { name: "ask_before_failover", kind: Word(|it| it.ask_before_failover.get_or_insert_default()),
         level: RECOVERY_LEVEL, guard: IfWeaker(14, |was, now| now.asks_before() < was.asks_before()),
         comment: "never | leaves_region | leaves_zone | always: which failovers wait for approval",
-        meaning: "which automatic failovers [wait for approval](approvals.md#require-approval-before-a-failover) \
-            even when Regent can prove that they are safe", ..KEY },
+        meaning: "which automatic failovers \
+            [wait for approval](approvals.md#require-approval-before-a-failover) even when Regent can \
+            prove that they are safe", ..KEY },
     PolicyKey { name: "relays", kind: Flag(|it| it.relays.get_or_insert_default()), level: RELAYS_LEVEL,
         comment: "true: in every other region, one standby relays the WAL to the others",
         meaning: "PostgreSQL only: [send the WAL to every other region only once](regions.md#relays). \
@@ -204,7 +205,7 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
         }),
         example: "true",
         comment: "true: only `approve --unproven-fence` promotes while the old primary may still run",
-        meaning: "only `regent approve --unproven-fence` [waives the proof](approvals.md#decide-an-approval-request) \
+        meaning: "only `regent approve --unproven-fence` [waives the proof](approvals.md) \
             that the old primary has stopped. Recommended: without it, a plain `approve` can cause split \
             brain", ..KEY },
     PolicyKey { name: "await_routers", kind: Table,

@@ -266,7 +266,7 @@ fn a_refusal_after_a_write_is_rolled_back() {
         draft.mark_session(id, marks);
         Err(Rejection::SessionGone { session: id })
     });
-    assert_eq!(why, "the Raft log entry was rejected after it had already changed the state");
+    assert!(why.contains("changed the coordinators' state before it was rejected"), "{why}");
 }
 
 #[test]
