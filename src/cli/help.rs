@@ -10,26 +10,8 @@ use clap::{Args as _, Command, CommandFactory as _, FromArgMatches as _};
 
 use crate::args::{self, Cli};
 use crate::context::Globals;
+use crate::help_groups::{GROUPS, INCIDENT, INCIDENT_TITLE};
 use crate::{foreign, help_all};
-
-/// The first group. Only its verbs have room for a description.
-pub const INCIDENT: &str =
-    "status explain approvals approve deny failover switchover evacuate operations pause resume";
-pub const INCIDENT_TITLE: &str = "In an incident";
-
-/// The other groups, with their verbs.
-pub const GROUPS: [(&str, &str); 10] = [
-    ("Monitoring", "console doctor report notify"),
-    ("Databases", "services instances restart reload reinit database verify wait"),
-    ("Regions and sites", "failback moves partitions takeover"),
-    ("Planning", "freeze maintenance simulate drill slo"),
-    ("Clients", "routes haproxy-sync pgbouncer-sync election"),
-    ("Coordinators", "members backup-state restore-state recover-quorum"),
-    ("Security", "pki bindings can audit"),
-    ("Installation", "deploy completions"),
-    ("Daemons", "server agent driver"),
-    ("Testing", "demo lab selftest bench"),
-];
 
 /// Verbs whose usage is wider than a screen, with a shorter one. clap does not wrap that line.
 const USAGES: [(&str, &str); 5] = [

@@ -6,7 +6,7 @@
 use clap::{Command, CommandFactory as _};
 
 use crate::args::Cli;
-use crate::help::{GROUPS, INCIDENT, INCIDENT_TITLE};
+use crate::help_groups::{GROUPS, INCIDENT, INCIDENT_TITLE};
 
 /// The column at which descriptions start. It leaves room for `members transfer-leader`.
 const DESCRIPTION_COLUMN: usize = 27;

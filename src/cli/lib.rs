@@ -13,6 +13,7 @@ pub mod dispatch;
 mod foreign;
 mod help;
 mod help_all;
+mod help_groups;
 pub mod reference;
 pub mod sealed;
 

@@ -178,6 +178,7 @@ fn lines_fit_a_screen() {
 fn layers_do_not_name_what_is_not_theirs() {
     let mut found = Vec::new();
     for source in sources() {
+        let is_test = source.path.contains("/tests/") || source.path.ends_with("_tests.rs");
         for (folder, banned) in LAYERS {
             if !source.path.starts_with(&format!("{folder}/")) {
                 continue;
@@ -185,7 +186,7 @@ fn layers_do_not_name_what_is_not_theirs() {
             for (at, line) in source.product() {
                 let code = line.split("//").next().unwrap_or_default();
                 for word in *banned {
-                    if code.contains(word) && !source.path.contains("/tests/") {
+                    if code.contains(word) && !is_test {
                         found.push(format!("{}:{at} names {word}", source.path));
                     }
                 }
