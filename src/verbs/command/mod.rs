@@ -35,3 +35,4 @@ pub mod verify;
 pub mod wait;
 pub mod windows;
 pub mod work;
+mod work_progress;

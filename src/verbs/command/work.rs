@@ -12,6 +12,7 @@ use regent_rpc::pb::v1::service_spec::Engine;
 use serde_json::json;
 
 use super::stop;
+use super::work_progress::Progress;
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::error::{CliError, Outcome};
@@ -20,8 +21,6 @@ use crate::render::json;
 
 /// How often the work is looked at.
 const LOOK: Duration = Duration::from_millis(300);
-/// How often a line is repeated of which only a figure has changed.
-const COUNT_EACH: Duration = Duration::from_secs(5);
 /// Conditions that say how far work is, or why it does not get on.
 const TOLD: [&str; 3] = ["copying", "copy_failed", "starts_fail"];
 const PENDING: &str = "restart_pending";
@@ -314,8 +313,7 @@ async fn newest(cluster: &Cluster, service: &str) -> Outcome<Option<v1::Work>> {
 
 /// Shows how the work gets on, until it ends. It goes on if this command ends first.
 async fn follow(context: &Context, cluster: &Cluster, service: &str, id: u64) -> Outcome<v1::Work> {
-    let (mut done, mut said) = (BTreeSet::new(), BTreeSet::new());
-    let mut counted: Option<(String, Instant)> = None;
+    let (mut done, mut progress) = (BTreeSet::new(), Progress::default());
     loop {
         let work = newest(cluster, service).await?.filter(|work| work.id == id);
         let Some(work) = work else {
@@ -333,18 +331,9 @@ async fn follow(context: &Context, cluster: &Cluster, service: &str, id: u64) ->
         }
         // Another node may lead a moment later: this is only for people who watch.
         if let Ok(lines) = news(cluster, service, &work).await {
-            for line in lines.into_iter().filter(|line| said.insert(line.clone())) {
-                // A line with a counter changes at each look. Its first words name the instance.
-                let (subject, rest) = line.split_once(": ").unwrap_or_default();
-                let kind = subject.to_owned() + &rest.replace(|c: char| c.is_ascii_digit(), "");
-                let is_young =
-                    |(last, at): &(String, Instant)| *last == kind && at.elapsed() < COUNT_EACH;
-                if !(work.instances.iter().any(|it| it == subject)
-                    && counted.as_ref().is_some_and(is_young))
-                {
-                    context.out.note(&line);
-                    counted = Some((kind, Instant::now()));
-                }
+            let is_blocked = !work.waits_for.is_empty();
+            for line in progress.select(&lines, &work.instances, is_blocked, Instant::now()) {
+                context.out.note(&line);
             }
         }
         tokio::time::sleep(LOOK).await;
