@@ -136,11 +136,11 @@ mod tests {
         let duties = Duties::default();
         duties.spawn("sound", pending());
         duties.spawn("pump", async { panic!("row {} is odd", 7) });
-        assert_eq!(reason(&duties).await, r#"the task "pump" has panicked: row 7 is odd"#);
+        assert_eq!(reason(&duties).await, r#"the internal task "pump" panicked: row 7 is odd"#);
 
         let duties = Duties::default();
         duties.spawn("merger", ready(()));
-        assert_eq!(reason(&duties).await, r#"the task "merger" has ended"#);
+        assert_eq!(reason(&duties).await, r#"the internal task "merger" ended unexpectedly"#);
     }
 
     #[tokio::test]
@@ -152,7 +152,7 @@ mod tests {
         tokio::task::yield_now().await;
         assert_eq!(*duties.fatal().borrow(), None);
         duties.spawn_once("come up", async { panic!("no") });
-        assert_eq!(reason(&duties).await, r#"the task "come up" has panicked: no"#);
+        assert_eq!(reason(&duties).await, r#"the internal task "come up" panicked: no"#);
     }
 
     #[tokio::test]

@@ -75,7 +75,7 @@ fn what_cannot_be_read_is_refused_with_its_path() {
         (service("a", map(&[("wrte", text("x"))])), "….services.a.wrte: unknown field"),
         (service("a", map(&[("read", map(&[]))])), "….services.a.read: it must be a string"),
         (service("a", map(&[("read", text("db:1"))])), "….a.read: \"db:1\" is not an IP address"),
-        (service("a", twice), "….a.read: a.write listens on 127.0.0.1:1 already"),
+        (service("a", twice), "….a.read: a.write already listens on 127.0.0.1:1"),
     ];
     for (regent, wanted) in cases {
         let error = Client::of(&envoy(regent)).expect_err(wanted).to_string();

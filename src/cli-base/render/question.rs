@@ -504,7 +504,7 @@ mod tests {
         for want in [
             "promote pg4 to replace pg1?",
             "requested by admin/ann: fire",
-            "\n               0 of 2 receipts from the set 1 of pg2, pg3",
+            "\n              0 of 2 receipts from the set 1 of pg2, pg3",
             "622 ms of commits are lost",
             "regent approve orders 1570",
             "regent deny orders 1570",

@@ -303,7 +303,7 @@ async fn a_node_of_which_a_lasting_task_panics_stops_with_its_name_and_can_be_st
     let mut node = rig.nodes[0].take().unwrap();
     node.context().duties.spawn("injected", async { panic!("a defect") });
     let why = tokio::time::timeout(PATIENCE, node.failed()).await.expect("the node says why");
-    assert_eq!(why, r#"the task "injected" has panicked: a defect"#);
+    assert_eq!(why, r#"the internal task "injected" panicked: a defect"#);
     node.kill().await;
     rig.restart(1).await.unwrap();
     rig.node(1).ready(PATIENCE).await.unwrap();

@@ -184,7 +184,7 @@ async fn a_removal_that_would_lose_the_quorum_is_refused() {
     tokio::time::sleep(Duration::from_secs(2)).await;
     let node = cluster.node(leader);
     let refused = why(node.remove(NodeId(others[1])).await.unwrap_err());
-    assert!(refused.contains("only 1 answer"), "{refused}");
+    assert!(refused.contains("only 1 are reachable"), "{refused}");
     // The dead one may go.
     node.remove(NodeId(others[0])).await.unwrap();
     cluster.write("two are left").await;

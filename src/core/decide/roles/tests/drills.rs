@@ -244,7 +244,7 @@ fn a_primary_stays_away_if_its_home_is_gone_or_people_say_so() {
 fn a_drill_that_is_not_safe_changes_nothing_and_says_why() {
     let cases: [(Happens, &str); 7] = [
         (|it| it.bench.cut(&["c"], true, 1_000), "c is not reporting"),
-        (|it| _ = it.bench.window(WindowKind::Freeze, 0, 60_000), "(sale) holds"),
+        (|it| _ = it.bench.window(WindowKind::Freeze, 0, 60_000), "(sale) is in force"),
         (
             |it| _ = it.bench.window(WindowKind::Freeze, 60_000, 60_000),
             "before the drill has switched back to the original primary",
@@ -324,7 +324,7 @@ fn one_drill_runs_at_a_time_and_a_name_once_in_its_window() {
     site.run(5_000);
     assert_eq!(site.ask(windowed.clone(), false), Reply::Unchanged { revision });
     site.ask(Plan { name: "y".into(), ..plan(&[AWAY]) }, false);
-    site.ends(Outcome::NotStarted, "runs", "b");
+    site.ends(Outcome::NotStarted, "is running", "b");
     site.ask(Plan { name: "y".into(), ..plan(&[AWAY]) }, true);
     site.ends(Outcome::Passed, "", "a");
     assert_eq!(site.ask(windowed, false), Reply::Unchanged { revision });

@@ -99,7 +99,7 @@ fn where_no_instance_can_stream_from_any_other_the_role_does_not_go_round() {
         assert!(grant_count(&mut bench) <= most, "{:#?}", bench.lines);
         let said = bench.lines.last().unwrap();
         assert!(
-            said.contains("too few standbys are streaming") && said.contains("does not fail over"),
+            said.contains("too few standbys are streaming") && said.contains("no failover: "),
             "{said}"
         );
         bench.agents.values_mut().for_each(|it| it.starves = false);

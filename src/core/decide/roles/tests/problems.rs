@@ -11,7 +11,7 @@ use crate::authz::Principal;
 use crate::command::{AlertCommand, ClusterCommand, Command, ServiceCommand};
 use crate::decide::forecast::NextFailover;
 use crate::decide::roles::View;
-use crate::decide::summary::{Code, ServiceSummary, Severity};
+use crate::decide::summary::{ServiceSummary, Severity};
 use crate::lease::skew::SkewVerdict;
 use crate::reply::Reply;
 use crate::role::condition::{Condition, ConditionKind};
