@@ -86,7 +86,7 @@ def steps_of(page: str) -> list[Step]:
 
 def masked(text: str) -> str:
     """The text without the values and the line breaks that differ between runs."""
-    one_line = " ".join(text.split())
+    one_line = " ".join(re.sub("---+", "---", text).split())
     return re.sub(r"#(?:,? #)+", "#", VALUE.sub("#", one_line))
 
 
