@@ -57,7 +57,7 @@ impl FromStr for Counts {
         }
         let mut regions: Vec<(String, u64)> = Vec::new();
         for part in text.split(',') {
-            let shape = || format!("{part:?} is not a region with a number, like eu:3");
+            let shape = || format!("{part:?} is not REGION:COUNT (1 or more), such as eu:3");
             let (name, count) = part.split_once(':').ok_or_else(shape)?;
             let count = count.parse().ok().filter(|count| *count > 0).ok_or_else(shape)?;
             let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
@@ -144,7 +144,7 @@ pub fn lay(names: &[String], delays: &[Delay]) -> Result<Vec<Region>, String> {
         let (a, b, have) = (&names[a], &names[b], lines[a] + lines[b]);
         return Err(format!(
             "the delay between {a} and {b} cannot be {ab} ms, because the other delays imply \
-             {have} ms"
+             {have} ms (the lab gives each region one link to a central hub)"
         ));
     }
     let region = |(name, to_hub_ms): (&String, u64)| Region { name: name.clone(), to_hub_ms };

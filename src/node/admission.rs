@@ -93,7 +93,8 @@ pub enum OtherLife {
     },
     /// It has no state and is no member; the entry that makes it one may be on its way.
     #[error(
-        "coordinator {node} has no data and is not a member of this cluster (generation {ours})"
+        "coordinator {node} has no data and is not a member of this cluster (generation {ours}); \
+         if it has not been added yet, run `regent members add`"
     )]
     Unknown {
         /// Which node.
@@ -172,8 +173,9 @@ impl Admission {
             if first {
                 tracing::error!(
                     node = %self.node, why,
-                    "QUARANTINED: this coordinator will not vote; add it again under a new \
-                     coordinator id, with an empty data directory"
+                    "QUARANTINED: this coordinator will not vote, because its data directory \
+                     cannot be trusted; add it again under a new coordinator id, with an empty \
+                     data directory"
                 );
                 *standing = Standing::Quarantined { why, disk: true };
             }
@@ -191,7 +193,8 @@ impl Admission {
                     node = %self.node,
                     why,
                     "QUARANTINED: this coordinator will not vote, because another coordinator has \
-                     rejected it; fix the cause on either coordinator, then restart this one"
+                     rejected it; fix the cause (see the field `why`), then restart this \
+                     coordinator"
                 );
                 *standing = Standing::Quarantined { why, disk: false };
             }
@@ -286,7 +289,8 @@ impl Admission {
     /// Says what speaks against it, or that the metadata is missing.
     pub fn judge_metadata(&self, node: NodeId, metadata: &MetadataMap) -> Result<(), String> {
         let start = Start::from_metadata(metadata).ok_or_else(|| {
-            format!("coordinator {node} did not send its disk id and boot counter")
+            format!("coordinator {node} did not send its disk id and boot counter, which are \
+                needed to detect a disk that was restored from an older copy")
         })?;
         self.judge_life(node, metadata).map_err(|other| other.to_string())?;
         self.judge(node, start, held_from_metadata(metadata))

@@ -60,8 +60,8 @@ impl NodeContext {
         match (self.misses_goal(None, None), self.misses_goal(comes, goes)) {
             (None, Some(why)) => Err(format!(
                 "the setting coordinators_survive forbids this change, because afterwards {why}; \
-                 replace a voter in one change with `regent members make-voter NEW --replaces \
-                 OLD`"
+                 to replace a voter, add the new vote and remove the old one in a single step \
+                 with `regent members make-voter NEW --replaces OLD`"
             )),
             _ => Ok(()),
         }

@@ -111,8 +111,8 @@ impl NodeContext {
         if let Some((node, life)) = self.admission.life_elsewhere() {
             let why = format!(
                 "no new cluster was initialized, because the cluster already exists (coordinator \
-                 {node} belongs to its generation {life}); add this coordinator to it under a new \
-                 id with `regent members add`"
+                 {node} is a member, in cluster generation {life}); add this coordinator to it \
+                 under a new id with `regent members add`"
             );
             tracing::error!(
                 why,

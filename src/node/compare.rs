@@ -250,8 +250,9 @@ impl NodeContext {
                 Finding::Minority(text) => return text,
                 Finding::Differ(text) => {
                     tracing::error!(
-                        "{text}; no majority of the coordinators has the same state, so the \
-                         correct one is unknown"
+                        "{text}; no majority of the coordinators has the same state, so Regent \
+                         cannot tell which copy is correct. Keep the data directories, and report \
+                         this as a bug"
                     );
                 }
             }

@@ -291,7 +291,8 @@ impl NodeContext {
                     %node,
                     level = have,
                     "not raising the feature level, because a coordinator that is being added has \
-                     not joined yet"
+                     not joined yet and may run an older release; features of the new release \
+                     stay disabled until then"
                 );
             }
             return;

@@ -180,7 +180,7 @@ impl NodeContext {
                 "additions",
                 format!(
                     "{MAX_ADDITIONS} added coordinators are already waiting to join, which is the \
-                     limit"
+                     limit; start them before you add another"
                 ),
             ));
         }

@@ -176,7 +176,8 @@ impl Reads {
         match self.consensus.wait_applied(index, left).await {
             Ok(()) => Ok(index),
             Err(_) => Err(Status::deadline_exceeded(format!(
-                "this coordinator has not applied revision {index} in time"
+                "this coordinator is lagging: it has not applied revision {index} of the Raft log \
+                 in time"
             ))),
         }
     }

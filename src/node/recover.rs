@@ -114,8 +114,8 @@ pub enum RecoverError {
     NotVoter(NodeId),
     /// Old voters answer.
     #[error(
-        "coordinator {} is still running: stop it, or explicitly override it. If a majority of \
-         the old cluster survives, it could still promote primaries",
+        "coordinator {} is still running, so recovery is unsafe: if a majority of the old cluster \
+         survives, both the old and the recovered cluster could promote primaries",
         .0.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
     Reachable(Vec<NodeId>),

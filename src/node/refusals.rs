@@ -117,8 +117,8 @@ impl Refusals {
         let flushed = tokio::time::timeout(LAST_FLUSH_TIMEOUT, self.flush(context, &by)).await;
         if flushed.is_err() || !self.kinds.lock().is_empty() {
             tracing::warn!(
-                "this coordinator is stopping, although the most recent refused requests may be \
-                 missing from the audit log"
+                "this coordinator is stopping before it could record the requests that it refused \
+                 most recently, so they may be missing from the audit log"
             );
         }
     }

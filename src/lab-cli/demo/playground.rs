@@ -177,7 +177,7 @@ async fn back_up(binary: &Path, primary: &LabInstance, timeline: &Timeline) -> O
     let output = command.output().await.or_internal(|| "cannot start the backup".to_owned())?;
     if !output.status.success() {
         timeline.say(format!(
-            "the backup failed, so the lab has none: {}",
+            "the backup failed, so the lab has no backup: {}",
             String::from_utf8_lossy(&output.stderr)
         ));
     }

@@ -49,7 +49,8 @@ pub async fn show(dir: &Path, timeline: &Timeline) -> Outcome {
     let (mut lab, view) = made.map_err(|error| from_lab("cannot create the lab", error))?;
     if view.databases.iter().flat_map(|all| &all.instances).any(|one| !one.armed) {
         return Err(CliError::usage(
-            "Regent's watchdog (the fencer) cannot prove that a server has stopped",
+            "the demo cannot fail over automatically: without a PID namespace, Regent's watchdog \
+             (the fencer) cannot prove that a server has stopped",
         )
         .hint("run the demo as root, or in a container with CAP_SYS_ADMIN"));
     }

@@ -253,7 +253,7 @@ pub async fn run(
 
 /// `eu-us=40ms`
 fn delay(text: &str) -> Result<Delay, String> {
-    let shape = || format!("{text:?} does not look like eu-us=40ms");
+    let shape = || format!("{text:?} is not REGION-REGION=DELAY, such as eu-us=40ms");
     let (pair, time) = text.split_once('=').ok_or_else(shape)?;
     let (one, other) = pair.split_once('-').ok_or_else(shape)?;
     let one_way = crate::duration::parse(time)?;

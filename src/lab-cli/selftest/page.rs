@@ -82,7 +82,7 @@ fn problems(files: &Files, verdict: &Verdict) -> Vec<Section> {
                 Block::Notice(finding.text.clone()),
                 Block::facts([("Rule", rule), ("After", length(finding.time / NS_PER_MS))]),
                 Block::table(["Line", "Recorded history"], lines),
-                Block::text("In a history, the epoch 0.N stands for PostgreSQL's timeline N."),
+                Block::text("In this history, epoch 0.N means PostgreSQL's timeline N."),
             ],
         ));
     }
@@ -96,14 +96,14 @@ fn problems(files: &Files, verdict: &Verdict) -> Vec<Section> {
 const fn promise(workload: Workload) -> &'static str {
     match workload {
         Workload::Append => {
-            "One primary at a time, and no acknowledged write lost beyond the bound"
+            "One primary at a time, and no acknowledged write lost beyond the loss bound"
         }
         Workload::Bank => "Every read sees whole transactions",
         Workload::Lease => "A lease has one holder at a time",
         Workload::Resource => "A client that has lost its lease cannot write",
         Workload::Election => "Elections are linearizable",
         Workload::Watch => "A watcher sees each change once, and in order",
-        Workload::Routes => "A route never goes back to an older epoch",
+        Workload::Routes => "A route never goes back to an older epoch (an earlier primary)",
         Workload::Audit => "The audit log's hashes verify, and it records every change once",
     }
 }

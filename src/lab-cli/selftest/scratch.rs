@@ -69,7 +69,7 @@ impl Scratch {
             return Err(CliError::refused(format!(
                 "{name} is not tagged as a test service, so nothing was done"
             ))
-            .because("the test switches its primary over, which ends the sessions of all clients")
+            .because("the test performs switchovers, which disconnect all clients of the service")
             .hint(format!(
                 "if no application uses it, declare it with `tags = [\"{TAG}\"]` in [policy]"
             )));

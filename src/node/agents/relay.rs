@@ -322,8 +322,8 @@ impl NodeContext {
                 tracing::info!(
                     %node,
                     why,
-                    "cannot ask another coordinator to make its idle agents report now; those \
-                     agents may be treated as not reporting"
+                    "cannot ask another coordinator for fresh status reports from the idle agents \
+                     connected to it, so those agents may be treated as not reporting"
                 );
             });
         }

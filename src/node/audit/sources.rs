@@ -167,8 +167,8 @@ impl NodeContext {
                      other coordinators are still copying them",
                     lost.first, lost.last
                 );
-                let hint = "try again later; if you stop that coordinator first, it can be \
-                            removed but these records are lost";
+                let hint = "try again when the copy has finished; to remove the coordinator now \
+                    and lose these records, stop it first";
                 return Err(status::refused("audit_records", text, hint));
             }
             tokio::time::sleep(LOOK_AGAIN).await;

@@ -127,7 +127,7 @@ impl NodeConfig {
             bad(
                 "initial_members",
                 format!("this coordinator, {}, is not listed", self.node_id),
-                "add it, or set join = true",
+                "add it to the list, or set join = true to join an existing cluster",
             );
         }
         if let Some(own) = members.iter().find(|m| m.id == self.node_id) {
@@ -173,7 +173,7 @@ impl NodeConfig {
             bad(
                 "audit.keep_records",
                 format!(
-                    "{keep} is fewer than the audit records that the replicated state always keeps"
+                    "{keep} is below the minimum number of audit records that Regent always keeps"
                 ),
                 &format!("use at least {AUDIT_WINDOW}, or remove the key to keep all records"),
             );

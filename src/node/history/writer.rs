@@ -314,8 +314,8 @@ impl Inner {
             Ok(None) => tracing::warn!(
                 %why,
                 %source,
-                "the audit log's store is unusable; deleted it to rebuild it, because two larger \
-                 damaged stores are already kept"
+                "the audit log's store is unusable; deleted it to rebuild it. No copy was saved, \
+                 because two larger damaged stores are already kept"
             ),
             Ok(Some(aside)) => {
                 let aside = aside.display();

@@ -144,7 +144,8 @@ impl Courier {
                 Command::Alert(AlertCommand::Acknowledge { receiver, through, refused_count });
             if self.node.propose_as_cluster(&command).await.and_then(|it| it.revision()).is_none() {
                 return Err(
-                    "the last delivery of a notification is not yet recorded in the Raft log"
+                    "a notification was sent, but its delivery is not yet recorded in the Raft \
+                     log, so it may be sent again"
                         .to_owned()
                         .into(),
                 );

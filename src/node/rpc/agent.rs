@@ -111,7 +111,7 @@ impl AgentService for AgentHandler {
         let rank = Rank::of(&context.state.read(), &agent.service, &agent.instance);
         if !context.arrivals.admit(rank).await {
             let why = "too many agents are connecting to this coordinator at once, and others \
-                       have priority";
+                have priority; try again shortly";
             return Err(status::overloaded(why, RETRY_AFTER));
         }
         let parts = Parts {

@@ -109,7 +109,8 @@ impl OperationHandler {
             ))),
             (Some(_), Say::No | Say::Withdraw) => {
                 let why = format!(
-                    "below feature level {APPROVALS_LEVEL}, a cutover can be approved, but not \
+                    "until all coordinators are upgraded to feature level {APPROVALS_LEVEL}, a \
+                     cutover (restore, major upgrade or rollback) can be approved, but not \
                      denied, and an approval cannot be withdrawn"
                 );
                 Err(status::refused(

@@ -44,14 +44,17 @@ impl CutoverHandler {
         match state.cutovers().get(service).and_then(|row| row.kept.as_ref()) {
             Some(kept) if *to < kept.at => {
                 let why = format!(
-                    "cutover {} replaced the data of {delayed} at {}",
+                    "an earlier restore, upgrade or rollback (cutover {}) replaced the data of \
+                     {delayed} at {}, so this delayed standby cannot restore to a time before \
+                     that",
                     kept.id,
                     utc(kept.at)
                 );
                 Err(status::refused(
                     "invalid",
                     why,
-                    "restore from the archive, or use `regent database back`",
+                    "restore from the WAL archive, or undo that cutover with `regent database \
+                     back`, which discards all commits made since",
                 ))
             }
             _ => Ok(()),
@@ -101,7 +104,7 @@ impl CutoverService for CutoverHandler {
             return Err(status::refused(
                 "frozen",
                 format!("{freeze} is in effect"),
-                "wait until the freeze ends, or remove it",
+                "wait until the freeze ends, or end it now with `regent freeze remove`",
             ));
         }
         self.check_delayed(&service, &goal)?;

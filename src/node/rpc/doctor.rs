@@ -58,7 +58,7 @@ fn examine(
     let baselines = context.doctor.baselines.lock().clone();
     if !baselines.has_heard_all(term) {
         return Err(Status::unavailable(
-            "the new leader is still collecting reports from the agents",
+            "the new leader is still collecting reports from the agents; try again shortly",
         ));
     }
     let (voters, state) = (context.placed_voters(), context.state.read().clone());

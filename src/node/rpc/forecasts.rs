@@ -177,7 +177,7 @@ fn known_host(
         none if none.is_empty() => {
             "declare locality.host for each instance and coordinator".to_owned()
         }
-        some => format!("use the name in locality.host, such as {some}"),
+        some => format!("use a host name that is declared in locality.host, such as {some}"),
     };
     Err(Invalid::new("host", format!("no instance or coordinator is declared on {host}"), hint)
         .into())

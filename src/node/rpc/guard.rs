@@ -221,7 +221,7 @@ impl NodeContext {
              {verb} for {resource:?}"
         );
         let Some(peer) = request.extensions().get::<PeerIdentity>() else {
-            return Err(status::no_identity("the connection has no certificate identity"));
+            return Err(status::no_identity("no client certificate identifies the caller"));
         };
         let principal = match &peer.principal {
             Ok(principal) => principal,

@@ -59,7 +59,7 @@ impl MoveHandler {
             Some(freeze) if wish.kind != MoveKind::Forced => Err(status::refused(
                 "frozen",
                 format!("{freeze} is in effect"),
-                "wait until the freeze ends, or see `regent freeze remove`",
+                "wait until the freeze ends, or end it now with `regent freeze remove`",
             )),
             freeze => past_freeze(freeze, overrides, &wish.reason),
         }

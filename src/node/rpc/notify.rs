@@ -68,8 +68,8 @@ impl NotifyService for NotifyHandler {
         let new = new.map(|name| v1::ReceiverBacklog {
             name: name.clone(),
             problem: format!(
-                "notifications are not queued for this receiver yet; that requires feature level \
-                 {ALERTS_LEVEL} on all coordinators"
+                "notifications are not queued for this receiver yet; all coordinators must first \
+                 run a release with feature level {ALERTS_LEVEL} or higher"
             ),
             ..Default::default()
         });

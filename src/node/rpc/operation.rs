@@ -60,7 +60,7 @@ pub(super) fn past_freeze(
         Some(freeze) => Err(status::refused(
             "frozen",
             format!("{freeze} is in effect"),
-            "add --override-freeze, or see `regent freeze list`",
+            "add --override-freeze, or wait until the freeze ends (see `regent freeze list`)",
         )),
     }
 }
@@ -186,9 +186,10 @@ impl OperationService for OperationHandler {
         let request = request.into_inner();
         let (command, operation) = self.failover_command(&request, caller.until).await?;
         if let Some(why) = self.failover_refusal(&command).await {
-            let hint = "bring a standby back first. You can restart the server without one, by \
-                        `regent restart SERVICE INSTANCE --in-place --force`, but in quorum mode it then \
-                        refuses all clients until a synchronous standby is back";
+            let hint = "bring a standby back first. To restart the primary without a standby, run \
+                `regent restart SERVICE INSTANCE --in-place --force`; with synchronous \
+                replication (quorum mode), it then refuses all clients until a synchronous \
+                standby is back";
             return Err(status::refused("not_free", why, hint));
         }
         let reply = self.0.write(caller, request.request, &command).await?;

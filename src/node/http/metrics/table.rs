@@ -138,8 +138,8 @@ metrics! {
     elections: Gauge = "lease_elections", "count",
         "Client leader elections, with or without a current holder";
     elections_held: Gauge = "lease_elections_held", "count",
-        "Client leader elections whose holder this coordinator considers alive; recounted at \
-         10,000 elections per second";
+        "Client leader elections whose holder this coordinator considers alive; may lag, because \
+         the count scans 10,000 elections per second";
     renewals: Family<Kind, Counter> = "lease_renewals", "count",
         "Session renewals from this coordinator's clients, by outcome; renewing another client's \
          session is refused as if the session had ended";
@@ -151,8 +151,8 @@ metrics! {
         "Lease renewals received from clients and not answered yet";
     keepalive_streams: Gauge = "lease_keepalive_streams", "count", "Open keep-alive streams";
     expiries: Family<Kind, Counter> = "lease_expiries", "count",
-        "Expired leases that this coordinator ended while it was the leader, by kind: session, \
-         grant";
+        "Expired leases that this coordinator ended while it was the leader, by kind: session \
+         (not renewed in time), grant (granted, but never confirmed by the holder)";
 
     services: Gauge = "topology_services", "count", "Declared services";
     services_quarantined: Gauge = "topology_services_quarantined", "count",
@@ -162,13 +162,15 @@ metrics! {
     roles: Family<Kind, Gauge> = "role_services", "count",
         "Services whose agents have started, by state as this coordinator sees it: with_primary, \
          without_primary, held (no valid lease is known, but standbys may still acknowledge \
-         commits), fenced, paused, unprotected, asking (waiting for approval)";
+         commits), fenced, paused, unprotected (quorum mode, but commits wait for no standby), \
+         asking (waiting for approval)";
     verdicts: Family<Kind, Gauge> = "role_verdicts", "count",
         "On the leader: services by the diagnosed health of their primary; the label is the \
          diagnosis, or NoPrimary";
     agents: Family<Kind, Gauge> = "agent_instances", "count",
         "On the leader: instances whose agents have started, by state: heard (reporting), silent \
-         (not reporting), armed, weak, quarantined";
+         (not reporting), armed (PostgreSQL cannot outlive its watchdog process), weak (it can), \
+         quarantined (its disk was reverted to an older state)";
     conditions: Family<Kind, Gauge> = "agent_conditions", "count",
         "On the leader: instances by the problem that their agent reports, such as commits_wait";
     service_writable: Family<OfService, GaugeF> = "service_writable", "flag",
@@ -203,8 +205,8 @@ metrics! {
     windows: Family<Kind, Gauge> = "window_open", "count",
         "Change freezes and maintenance windows in effect now, by kind: freeze, maintenance";
     sites: Family<Kind, Gauge> = "pair_sites", "count",
-        "Sites of two-site pairs by state; also counts the sites that have a problem or wait for \
-         approval";
+        "Sites of active-active pairs by state; also counts the sites that have a problem or wait \
+         for approval";
     agent_lag: Gauge = "agent_worst_replay_lag", "bytes",
         "On the leader: largest amount of the primary's WAL that any standby has not yet replayed";
 
@@ -270,7 +272,8 @@ metrics! {
          not_implemented, bad_version, dropped";
     clock_skew: GaugeF = "clock_rate_difference", "ppm",
         "Largest recently measured difference between this coordinator's clock rate and \
-         another's; above 0.2 % it raises an alarm, and above 1 % it stops expiring leases";
+         another's; above 0.2 % this coordinator raises an alarm, and above 1 % it stops expiring \
+         leases";
 }
 
 impl Default for Metrics {
