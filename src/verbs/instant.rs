@@ -42,7 +42,8 @@ pub fn parse(text: &str, zone: Option<&str>, base_ms: u64) -> Outcome<u64> {
         let zone = time_zone(zone).map_err(|invalid| invalid.problem)?;
         let at = zone.to_ambiguous_timestamp(local).unambiguous();
         at.map_err(|_| {
-            "this time does not exist or occurs twice in that time zone, because the clocks change"
+            "this time does not exist or occurs twice in that time zone, because the clocks \
+             change; add a UTC offset, such as +01:00"
                 .to_owned()
         })
     });
@@ -91,7 +92,8 @@ fn logged(local: DateTime, name: &str, zone: Option<&str>) -> Result<Timestamp, 
     match (passes.next(), passes.next()) {
         (Some(first), second) if second.is_none_or(|second| second == first) => Ok(first),
         (Some(_), _) => {
-            Err("this time occurs twice in that time zone, because the clocks change".to_owned())
+            Err("this time occurs twice in that time zone, because the clocks change; replace \
+                the abbreviation with a UTC offset, such as +01:00".to_owned())
         }
         (None, _) => {
             Err(format!("this time does not occur in {zone_name} with the abbreviation {name}"))

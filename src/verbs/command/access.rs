@@ -160,8 +160,8 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
             context.out.value(
                 || json!({ "stamp": json::stamp(&stamp), "removed": identity }),
                 || format!(
-                    "the binding is removed: {identity} is now unrestricted, unless the binding \
-                     of a pattern matches it"),
+                    "the binding is removed: {identity} is now unrestricted, unless it matches the \
+                     identity pattern of another binding"),
             );
             Ok(())
         }

@@ -159,7 +159,8 @@ fn read_directory(dir: &Path) -> Outcome<Vec<Declared>> {
 async fn apply_directory(context: &Context, args: &Apply) -> Outcome<Vec<String>> {
     if args.expect_revision.is_some() {
         return Err(CliError::usage("--expect-revision needs a single file")
-            .because("each service has its own revision"));
+            .because("each service has its own revision, so one number cannot apply to a whole \
+                directory"));
     }
     let (all, cluster) = (read_directory(&args.file)?, Cluster::open(&context.globals)?);
     let (count, mut changed, mut refused) = (all.len(), Vec::new(), Vec::new());
@@ -205,7 +206,7 @@ async fn apply_service(
         crate::level::needs_level(cluster, "secrets in settings", RIGHTS_LEVEL).await?;
     }
     if spec.policy.level_to_obey() > spec.policy.level().max(REGIONS_LEVEL) {
-        let what = "on_rpo = \"block\" and a hold in lease mode";
+        let what = "on_rpo = \"block\" and on_coordinator_loss = \"hold\" in lease mode";
         crate::level::needs_level(cluster, what, spec.policy.level_to_obey()).await?;
     } else if let Some(key) =
         spec.policy.newest_key().filter(|_| spec.policy.level() > DETECTION_LEVEL)
@@ -243,7 +244,8 @@ async fn apply_service(
     };
     let mut lines: Vec<_> = differences.iter().map(Difference::line).collect();
     if changed && before.is_some() && lines.is_empty() {
-        lines.push("~ changed: a secret, the partitions or the order of the instances".to_owned());
+        lines.push("~ changed: a secret, the partitions or the order of the instances (this diff \
+            cannot show which)".to_owned());
     }
     let has_new_settings =
         before.is_none() || differences.iter().any(|it| it.field.starts_with("postgresql"));

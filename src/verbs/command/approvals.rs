@@ -298,7 +298,7 @@ async fn warn_of_waiver(context: &Context, cluster: &Cluster, args: &VoteArgs) {
     let is_answered = |row: &&v1::Operation| row.approval.iter().any(|it| it.id == args.approval);
     if let Some(risk) = listed.operations.iter().find(is_answered).and_then(waiver_risk) {
         context.out.note(&format!(
-            "warning: {risk} To require --unproven-fence for this, set \
+            "warning: {risk} To require --unproven-fence for such an approval, set \
              approvals.explicit_fence_waiver = true in the policy."
         ));
     }
@@ -388,7 +388,8 @@ async fn allow(context: &Context, cluster: &Cluster, file: &Path, reason: String
         ));
     }
     context.out.note(&match asked.answer {
-        Some(_) => format!("approval {} is granted: an operator may apply the file", asked.id),
+        Some(_) => format!("approval {} is granted: an operator may apply the file with `regent \
+            services apply`", asked.id),
         None => format!("approval {} needs {}", asked.id, question::needs_of(asked, terms)),
     });
     Ok(())

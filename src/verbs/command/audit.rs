@@ -182,7 +182,7 @@ async fn export(context: &Context, cluster: &Cluster, from: u64, file: Option<Pa
     if let Some((first, _)) = gaps.missing.first() {
         let why = match *first < kept_from {
             true => retention(kept_from),
-            false => "none of the reachable coordinators has them".to_owned(),
+            false => "none of the reachable coordinators has these records".to_owned(),
         };
         context
             .out

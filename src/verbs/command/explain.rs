@@ -91,7 +91,7 @@ fn as_text(service: &str, answer: &v1::ExplainResponse) -> String {
         parts.push(role::operation_text(row));
     }
     if answer.report.is_empty() {
-        parts.push("The leader has made no decision about this service.\n".to_owned());
+        parts.push("The leading coordinator has made no decision about this service.\n".to_owned());
     } else {
         let line = |it: &v1::ReportLine| {
             let did = if it.acted { "acted at" } else { "has reported since" };

@@ -143,8 +143,9 @@ async fn add(context: &Context, args: Add) -> Outcome {
     let name = instance.name.to_string();
     let change = |spec: &mut ServiceSpec| spec.instances.push(instance);
     let done = format!(
-        "{name} is declared: start its agent with an empty data directory. While the service has \
-         no primary, keep any data that the instance has, because it may hold the last commits"
+        "{name} is declared: start its agent with an empty data directory. But if the service has \
+         no primary now, do not delete data that the instance already has, because it may hold the \
+         last commits"
     );
     edit(context, &args.service, &format!("add {name}"), change, done).await
 }
@@ -190,7 +191,8 @@ async fn remove(context: &Context, service: &str, instance: &str) -> Outcome {
             apply(&cluster, &undo, &now.spec, Some(&before.settings), now.revision, false).await?;
         }
     }
-    let hint = "commits still need this standby: start another one, and see `regent status`";
+    let hint = "commits still need this standby as a synchronous standby: start another standby, \
+        wait until `regent status` shows it streaming, and try again";
     done.map_err(|error| if is_in_sync_set(&error) { error.hint(hint) } else { error })
 }
 

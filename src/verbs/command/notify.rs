@@ -78,8 +78,8 @@ async fn test(context: &Context, cluster: &Cluster, receiver: Option<String>) ->
     match failed_count {
         0 => Ok(()),
         _ => Err(CliError::refused(format!("{failed_count} of {} tests failed", rows.len())).hint(
-            "while a coordinator that failed the test is the leader, notifications to that \
-             receiver are delayed",
+            "only the leader sends notifications, so while a coordinator that failed the test is \
+             the leader, notifications to that receiver are delayed",
         )),
     }
 }

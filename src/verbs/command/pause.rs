@@ -102,8 +102,8 @@ impl Fencer {
                 };
                 return Some(format!(
                     "Because of policy.{key}, the pause does not disarm the fencer of primary \
-                     {primary}. If you stop that agent, the fencer kills the server within \
-                     seconds, so switch over first. {others}"
+                     {primary}. If you stop the primary's agent, the fencer (its watchdog process) \
+                     kills the server within seconds, so switch over first. {others}"
                 ));
             }
             Self::OlderRelease(Mode::Lease) => {
@@ -125,7 +125,7 @@ impl Fencer {
         };
         Some(format!(
             "{cause}. The primary's fencer may still kill the server if the agent or the \
-             coordinators are down"
+             coordinators are down, so keep them running"
         ))
     }
 }
@@ -229,7 +229,8 @@ fn unstoppable(answer: &v1::ExplainResponse) -> Option<String> {
         0 if is_in_grace => ("was stopped", "its grace period of 30 s ends"),
         0 => return None,
         _ => (
-            "is not reporting, and a pause has disarmed the fencer that would stop the server",
+            "is not reporting, and a pause has disarmed the fencer (the watchdog process) that \
+             would stop the server",
             "you stop that server",
         ),
     };

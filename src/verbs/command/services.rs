@@ -315,7 +315,8 @@ async fn former_primary(cluster: &Cluster, service: &str, what: &str) -> Outcome
         return Err(from_status(what, "the coordinators", &rejected(&in_use)));
     }
     Err(CliError::refused(format!(
-        "the lease of {} has expired, but it is still running and streaming to {}",
+        "the lease of {} has expired, but it is still running and streaming to {}, so it may still \
+         accept writes",
         role.holder, standby.instance
     ))
     .hint("stop the primary first: see \"Release a service\" in docs/postgres-adopt.md"))

@@ -235,8 +235,8 @@ impl Target<'_> {
                 if could_switch_over && !answer.host.is_empty() =>
             {
                 format!(
-                    "before a reboot, run `regent wait --can-reboot {}`. Otherwise run `regent \
-                     switchover {service}` first, or add `--allow pause`",
+                    "before a reboot, run `regent wait --can-reboot {}`. For any other stop, run \
+                     `regent switchover {service}` first, or add `--allow pause`",
                     answer.host
                 )
             }

@@ -63,7 +63,7 @@ fn parameters<'t>(reader: &mut Reader<'t>, part: &Part<'_, 't>) -> Parameters {
             DeValue::Boolean(false) => "off".to_owned(),
             DeValue::Table(_) => {
                 let fix = format!("put the name in quotes: \"{name}.NAME\" = ...");
-                reader.problem(field, "a name with a dot is read as a table", fix);
+                reader.problem(field, "in TOML, a name with a dot is read as a table", fix);
                 continue;
             }
             other => {

@@ -297,7 +297,7 @@ async fn follow(
             Ok(_) => {
                 return Err(CliError::refused(format!(
                     "cannot show the result of cutover {id}, because a newer restore, upgrade or \
-                     rollback has started"
+                     rollback has started; see `regent operations list {service}`"
                 )));
             }
             Err(error) if error.kind == Kind::Unreachable && heard.elapsed() < NODES_AWAY => {}
@@ -312,7 +312,8 @@ async fn follow(
     show::print(context, service, &now);
     if now.state() != CutoverState::Done {
         let error =
-            CliError::refused(format!("cutover {id} was aborted, and {service} has kept its data"));
+            CliError::refused(format!("cutover {id} was aborted, and {service} has kept its data: \
+                the restore, upgrade or rollback did not take effect"));
         // The text above has the reasons already. A program that reads only the error needs them there.
         let reasons = now.given_up.iter().filter(|_| context.out.is_json());
         let hint = remedy::after_abort(cluster, service).await;

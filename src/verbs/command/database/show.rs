@@ -27,15 +27,16 @@ pub fn headline(service: &str, it: &v1::Cutover) -> String {
         let mut due: Vec<_> = it.due.keys().map(String::as_str).collect();
         due.sort_unstable();
         return format!(
-            "cutover {id} has ended, but these instances have not yet switched to the new data \
-             directory: {}",
+            "cutover {id} (a restore, upgrade or rollback) has ended, but these instances have not \
+             yet switched to the new data directory: {}",
             due.join(", ")
         );
     }
     if is_in(it, CutoverStage::Ask) || it.approval > 0 {
         return format!(
-            "cutover {id} waits for approval: review it with `regent database show {service}`, \
-             then run `regent database approve {service} {id} --reason ...`"
+            "cutover {id} waits for approval: review this replacement of the service's data with \
+             `regent database show {service}`, then run `regent database approve {service} {id} \
+             --reason ...`"
         );
     }
     let mut due: Vec<_> =

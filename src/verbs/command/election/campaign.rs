@@ -316,7 +316,8 @@ fn lost(args: &Args, session: &Session) -> CliError {
         Some(VoidReason::SessionGone) => "the session has expired or was closed",
         Some(VoidReason::NonceStale) => "another process of this client has taken over the session",
         Some(VoidReason::ClockChanged) => "this machine was rebooted, restored or cloned",
-        Some(VoidReason::IncarnationChanged) => "the coordinators were restored or recovered",
+        Some(VoidReason::IncarnationChanged) => "the coordinators were restored or recovered (from \
+            a backup, or after losing their majority)",
         Some(VoidReason::ClockDiffers) => {
             "the clock of this machine drifts relative to the coordinators' clocks"
         }
@@ -325,7 +326,8 @@ fn lost(args: &Args, session: &Session) -> CliError {
     };
     CliError::refused(format!("the lease of {:?} was lost", args.election))
         .because(why)
-        .hint("see `regent status`; a longer --ttl survives longer outages")
+        .hint("see `regent status`; with a longer --ttl, the lease survives longer outages of the \
+            coordinators")
 }
 
 fn from_lease(what: &str, error: LeaseError) -> CliError {

@@ -81,8 +81,8 @@ impl Fenced {
                 "cannot guarantee that the command is killed when the lease expires",
             )
             .because(
-                "the fencer could not set up a PID namespace with a deadline that the kernel \
-                 enforces",
+                "the fencer (the watchdog process that kills the command) could not set up a PID \
+                 namespace with a deadline that the kernel enforces",
             )
             .hint("run as root, or with the ambient capability CAP_SYS_ADMIN"));
         }

@@ -154,8 +154,8 @@ async fn acknowledge(
              nothing was changed"
         }
         (false, false) => {
-            "no matching failover has an unacknowledged loss; nothing was changed. To confirm \
-             that an old primary has stopped, add --primary-is-gone"
+            "no matching failover has an unacknowledged loss of data; nothing was changed. To \
+             confirm that an old primary has stopped, add --primary-is-gone"
         }
     };
     let service = &request.service;

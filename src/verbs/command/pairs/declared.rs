@@ -43,7 +43,8 @@ pub async fn declare(
     context.out.value(
         || json!({ "stamp": json::stamp(&stamp), "dry_run": dry_run, "changed": changed, "pair": pair }),
         || match (dry_run, changed) {
-            (true, true) => format!("{name} would change; nothing was changed"),
+            (true, true) => format!("{name} would change; nothing was changed, because this is a \
+                dry run"),
             (false, true) => format!("{name} is declared at revision {revision}"),
             (_, false) => format!("{name} already matches this declaration (revision {revision})"),
         },
@@ -72,8 +73,8 @@ pub async fn delete(
         || format!("{name} is deleted"),
     );
     context.out.note(
-        "both sites still have the pair's write guards and replication slots; docs/two-sites.md \
-         explains how to remove them",
+        "both sites still have the pair's write guards (triggers that reject writes to the other \
+         site's rows) and replication slots; docs/two-sites.md explains how to remove them",
     );
     Ok(())
 }

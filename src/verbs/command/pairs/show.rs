@@ -62,14 +62,16 @@ pub fn takeover_text(pair: &v1::Pair) -> Option<String> {
             format!("approval request {id} is open: see `regent approvals show {service}`")
         }
         (Phase::Fence, _) => {
-            format!("{from} is declared lost; {wanted} waits for proof that it has stopped: {out}")
+            format!("{from} is declared lost; {wanted} waits for proof that it has stopped, before \
+                taking over its partitions: {out}")
         }
         (Phase::Pledge, _) => {
-            format!("{from} is declared lost; {wanted} is stopping the replication from it")
+            format!("{from} is declared lost; {wanted} is stopping the replication from it, before \
+                taking over its partitions")
         }
         (Phase::Return, _) => format!(
-            "{from} is declared lost. When it returns, it exports its lost transactions, and \
-             reloads its data from the other site"
+            "{from} is declared lost. When it returns, it exports its lost transactions (those \
+             that the other site never received), and reloads its data from the other site"
         ),
         (_, Some(v1::LostTransactions { transaction_count, row_count, file, site, takeover })) => {
             format!(

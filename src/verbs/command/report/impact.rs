@@ -161,7 +161,7 @@ impl<'a> Impact<'a> {
         } else if self.is_granted {
             ("not recorded", "Regent has no record of the time without writes.")
         } else {
-            ("none recorded", "Regent has no record of an outage during it.")
+            ("none recorded", "Regent has no record of an outage during this operation.")
         }
     }
 
@@ -228,8 +228,8 @@ impl<'a> Impact<'a> {
             _ => format!("The service took no writes for {down}{target}."),
         }];
         if self.main.is_some_and(|it| it.began_unseen()) {
-            let why = "A newly elected leading coordinator measured this only from its \
-                detection of the failure, so the outage was longer.";
+            let why = "A newly elected leading coordinator measured this only from its detection \
+                of the failure, not from the failure itself, so the outage was longer.";
             all.push(why.to_owned());
         }
         if let Some(planned_ms @ 1..) = self.main.map(|it| it.row.planned_ms) {

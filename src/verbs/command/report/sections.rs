@@ -20,9 +20,11 @@ pub fn proofs(row: &v1::Operation, impact: &Impact<'_>) -> Option<Section> {
             ("No second primary", words::out(row)),
             ("No lost write", words::complete(row)),
         ]),
-        (false, true) => Block::text("This operation promoted no instance, so it has no proofs."),
+        (false, true) => Block::text("This operation promoted no instance, so it needed no safety \
+            proofs."),
         (false, false) => Block::Notice(
-            "No instance is promoted yet, so proofs and loss are not yet known.".to_owned(),
+            "No instance is promoted yet, so the safety proofs and the data loss are not yet \
+             known.".to_owned(),
         ),
     };
     is_role_change(row).then(|| Section::new("Safety proofs", [rule, found]))
@@ -32,7 +34,7 @@ pub fn rewinds(row: &v1::Operation) -> Option<Section> {
     let meaning = Block::text(
         "A rewind discards the transactions that an instance had and the new primary does not \
          have, whether or not a client saw them acknowledged. The counts of different instances \
-         overlap.",
+         overlap, so do not add them up.",
     );
     let rows = row.measured_losses.iter().filter_map(|loss| {
         let it = loss.discarded.as_ref()?;

@@ -106,7 +106,8 @@ pub fn out(row: &v1::Operation) -> String {
         (P::Stopped, format!("The agent of {old} confirmed that its server had stopped.")),
         (
             P::Lapsed,
-            format!("The lease of {old} expired, and its fencer kills the server by then."),
+            format!("The lease of {old} expired, and its fencer kills the server before the \
+                lease expires."),
         ),
         (
             P::NeverActed,
@@ -117,8 +118,8 @@ pub fn out(row: &v1::Operation) -> String {
         (
             P::QuorumRevoked,
             format!(
-                "Each commit of {old} needs standbys to confirm it. So many of them \
-            disconnected that it cannot acknowledge a write, even if it still runs."
+                "Each commit of {old} needs standbys to confirm it. So many of them disconnected \
+                 that the old primary cannot acknowledge a write, even if it still runs."
             ),
         ),
         (P::Approved, format!("Not proven. Approvers waived the proof that {old} had stopped.")),
@@ -126,8 +127,8 @@ pub fn out(row: &v1::Operation) -> String {
         (
             P::HoldLapsed,
             format!(
-                "{old} may run without the coordinators only for a limited time. That \
-            time passed, and its fencer kills the server by then."
+                "{old} may run without the coordinators only for a limited time. That time passed, \
+                 and its fencer kills the server within that time."
             ),
         ),
         (P::SwitchedOff, format!("The fence hook confirmed that the host of {old} was off.")),
@@ -144,7 +145,8 @@ pub fn complete(row: &v1::Operation) -> String {
         (P::First, "The service had no earlier writes.".to_owned()),
         (P::NoData, "The service has no data.".to_owned()),
         (P::HoldsResign, format!("{new} received all writes of {old}, up to its shutdown.")),
-        (P::LastHolder, format!("{new} was the last primary itself, and has its own data.")),
+        (P::LastHolder, format!("{new} was the last primary itself, and has its own data, so it \
+            has the writes that it acknowledged.")),
         (
             P::Recruits,
             format!(

@@ -40,8 +40,8 @@ impl LastKnown {
         // Only a renewal can release the primary from a remote standby that it has named (H7).
         match blocks && !expected.starts_with("no writes") {
             true => format!(
-                "{expected}. Under the hard RPO, commits block if any remote standby that was \
-                 keeping up is lost or lags"
+                "{expected}. Under the hard RPO (on_rpo = \"block\"), commits block if any remote \
+                 standby that was keeping up is lost or lags"
             ),
             false => expected,
         }
@@ -54,7 +54,7 @@ impl LastKnown {
         match policy.placement.as_ref().map_or(0, |it| it.hold_limit_ms) {
             _ if role.holder.is_empty() => "no writes: there is no primary".to_owned(),
             _ if role.fence.is_some() => {
-                "no writes: a failover or switchover cannot finish".to_owned()
+                "no writes: a failover or switchover cannot finish without coordinators".to_owned()
             }
             _ if role.phase() == Phase::Prepare => {
                 "possibly no writes: a failover or switchover was pending".to_owned()
