@@ -245,7 +245,7 @@ pub enum Refusal {
         have: AgentId,
     },
     /// The deadline fired; only a start that names the receipt goes on.
-    #[error("the deadline of epoch {epoch} number {number} fired")]
+    #[error("the deadline of the lease (epoch {epoch}, renewal {number}) has already passed")]
     Fired {
         /// Epoch that fired.
         epoch: Epoch,
@@ -253,7 +253,8 @@ pub enum Refusal {
         number: RenewalNumber,
     },
     /// Epoch and number are lower than ones already seen; after a firing, not higher.
-    #[error("epoch {epoch} number {number} is already known")]
+    #[error("the lease is out of date: the fencer has already seen epoch {epoch}, renewal \
+        {number}")]
     Stale {
         /// Highest epoch seen.
         epoch: Epoch,
@@ -261,7 +262,7 @@ pub enum Refusal {
         number: RenewalNumber,
     },
     /// The pause is older than one already obeyed.
-    #[error("pause revision {have} is already known")]
+    #[error("the pause setting is out of date: the fencer has already applied revision {have}")]
     PauseStale {
         /// Newest pause.
         have: Revision,
@@ -276,7 +277,7 @@ pub enum Refusal {
     #[error("no program runs")]
     NotRunning,
     /// A start that does not name the last receipt.
-    #[error("the last receipt has number {last}")]
+    #[error("the start request does not acknowledge the last server stop (stop record {last})")]
     Unacknowledged {
         /// Its sequence number.
         last: u64,

@@ -29,8 +29,8 @@ pub enum EndError {
     Signal(#[source] io::Error),
     /// Its end was not seen in time: a process hangs in the kernel. Wait again.
     #[error(
-        "the processes of Regent's watchdog process (the fencer) did not exit within {0:?}; one \
-         may be stuck in the kernel"
+        "Regent's watchdog process (the fencer) and its child processes did not exit within {0:?}; \
+         one may be stuck in the kernel"
     )]
     NotSeen(Duration),
     /// A file of the state directory could not be read or written.

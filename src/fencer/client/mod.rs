@@ -226,7 +226,8 @@ impl Fencer {
         let step = |step| move |source| ClientError::Step { step, source };
         let unknown = || {
             ClientError::Strange(
-                "its connection queue is full, and its process is not recorded".into(),
+                "it accepts no connections (its queue is full), and the state directory has no \
+                 record of its process".into(),
             )
         };
         let record = disk::read_init(state_dir)

@@ -33,7 +33,8 @@ pub(crate) const NONE_LEFT: Ask = Ask { number: u64::MAX, until_us: 0 };
 /// Serves the init until that closes the line.
 pub(crate) fn run(options: &Options) -> io::Result<()> {
     if getppid().as_raw() != 1 || !start::is_empty() {
-        return Err(io::Error::other("this stage must be the only child of a container's fencer"));
+        return Err(io::Error::other("this internal helper must be the only child process of a \
+            container's fencer; do not start it manually"));
     }
     SigSet::all().thread_block()?;
     let _ = rustix::thread::set_name(c"regent-keeper");

@@ -52,7 +52,7 @@ pub(crate) fn check_alone() -> io::Result<()> {
     } else if disk::stat("self")?.pid != 1 {
         "/proc belongs to another PID namespace"
     } else if !is_empty() {
-        "other processes run in this PID namespace"
+        "other processes run in this PID namespace, and fencing would kill them too"
     } else {
         return Ok(());
     };

@@ -53,8 +53,9 @@ pub(crate) fn settle(dir: &Path, lock: &File, fencer: Nonce) -> io::Result<()> {
     if let Some(predecessor) = predecessor {
         if proof == Proof::Weak {
             eprintln!(
-                "an earlier fencer ran before a reboot, on another host or on another copy of \
-                 this volume; this fencer cannot prove that it has stopped"
+                "an earlier fencer ran before a reboot, on another host or on another copy of this \
+                 volume; this fencer cannot prove that the database server of the earlier fencer \
+                 has stopped"
             );
         }
         if last.as_ref().is_none_or(|it| (it.fencer, it.proof) != (predecessor, proof)) {

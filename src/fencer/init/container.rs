@@ -27,7 +27,8 @@ pub(crate) fn run(options: &Options) -> Result<(), InitError> {
              passes"
         ),
         Some(why) => {
-            eprintln!("the fencer is weak, so it cannot guarantee that the server stops: {why}")
+            eprintln!("the fencer is weak, so it cannot guarantee that the server stops if the \
+                fencer itself fails: {why}")
         }
     }
     let ended = init.serve();

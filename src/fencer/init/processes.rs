@@ -58,7 +58,9 @@ impl Processes {
                     // Descendants are found in /proc, and killed by their numbers there. As pid 1,
                     // or with a /proc of another namespace, those numbers would be of other
                     // processes.
-                    return Err(io::Error::other(format!("{reason}, and pids are not its own")));
+                    return Err(io::Error::other(format!("{reason}, and the fencer cannot safely \
+                        kill processes by PID, because it is PID 1 or /proc belongs to another PID \
+                        namespace")));
                 }
                 // Orphans of the program then become children of this process, so that they can be
                 // found, and their end be waited for.
@@ -171,11 +173,11 @@ fn not_alone() -> io::Result<Option<String>> {
     let pids = status.lines().find_map(|line| line.strip_prefix("NSpid:")).unwrap_or_default();
     let pids: Vec<&str> = pids.split_whitespace().collect();
     if pids.len() < 2 || pids.last() != Some(&"1") {
-        return Ok(Some("pid 1 of a namespace that was not made for it".into()));
+        return Ok(Some("the fencer is PID 1 of a namespace that was not created for it".into()));
     }
     match kill(Pid::from_raw(-1), None) {
         Err(Errno::ESRCH) => Ok(None),
-        _ => Ok(Some("other processes are in its namespace".into())),
+        _ => Ok(Some("other processes are in the fencer's PID namespace".into())),
     }
 }
 

@@ -123,7 +123,8 @@ impl Init<'_> {
         let last = self.kernel.behind(lease.view().until);
         self.kernel.want(last);
         if !self.kernel.confirms() {
-            let why = "its keeper does not confirm the deadline: it is frozen, or gets no time";
+            let why = "the helper process that enforces the fencer's deadline does not respond: it \
+                is frozen or CPU-starved";
             return Err(Refusal::CannotStart(why.to_owned()));
         }
         let left_us = lease.left_us(now).unwrap_or(u64::MAX);
@@ -179,21 +180,22 @@ impl Init<'_> {
         let cannot = |why: &str| Err(Refusal::CannotSignal(why.to_owned()));
         // Zero and below mean groups and all processes; one is the fencer.
         if pid.as_raw() <= 1 {
-            return cannot("that is not one process of the program");
+            return cannot("the PID must be above 1, to identify a single process of the database \
+                server");
         }
         let weak = *self.processes.protection() != Protection::Namespace;
         if weak && pid != program {
             // Without a namespace the number may be that of any process on this host.
             let own = crate::descendants::of(nix::unistd::getpid().as_raw()).unwrap_or_default();
             if !own.contains(&pid.as_raw()) {
-                return cannot("that is not a process of the program");
+                return cannot("the PID does not belong to the database server");
             }
         }
         let signal = match notice {
             Notice::Reload => Signal::SIGHUP,
             Notice::Promote => Signal::SIGUSR1,
             Notice::Terminate | Notice::Cancel if pid == program => {
-                return cannot("the program itself is ended by a stop");
+                return cannot("only a stop request may end the database server's main process");
             }
             Notice::Terminate => Signal::SIGTERM,
             Notice::Cancel => Signal::SIGINT,

@@ -155,7 +155,8 @@ impl PrimaryFiles {
             {
                 tracing::warn!(
                     path,
-                    "the primary cannot read this file, so the clone does not get it"
+                    "PostgreSQL on the primary is not permitted to read this file, so the file is \
+                     not copied to the clone"
                 );
                 self.unreadable.push(path.into());
                 Ok(None)

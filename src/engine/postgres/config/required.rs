@@ -2,8 +2,8 @@
 
 use crate::postgres::names::MARK;
 
-const CLOSED: &str = "Regent blocks clients in the config files, and passes this value from the \
-    agent's config file at every start";
+const CLOSED: &str = "the agent's config file sets it at every start (Regent keeps a value that \
+    blocks clients in PostgreSQL's own files)";
 const DURABLE: &str = "a crash could otherwise lose acknowledged commits";
 const ROLE: &str = "it depends on whether the instance is the primary or a standby";
 const TLS: &str = "[postgres.tls] in the agent's config file sets it";
@@ -26,10 +26,11 @@ const ALWAYS: [(&str, &str); 22] = [
     ("hot_standby", "the agent must be able to query a standby"),
     ("listen_addresses", CLOSED),
     ("max_replication_slots", SENDERS),
-    ("max_slot_wal_keep_size", "the declaration sets it, or else postgres.slot_keep_mib"),
+    ("max_slot_wal_keep_size", "the service's declaration sets it, or else postgres.slot_keep_mib"),
     ("max_wal_senders", SENDERS),
     ("port", "postgres.port in the agent's config file sets it"),
-    ("restart_after_crash", "a primary may start only while it holds a lease"),
+    ("restart_after_crash", "only the agent may restart a crashed primary, after checking that it \
+        still holds its lease"),
     ("restore_command", "only postgres.restore_command in the agent's config file may set it"),
     ("ssl", TLS),
     ("ssl_cert_file", TLS),

@@ -241,7 +241,7 @@ pub(crate) async fn judge(
     let log = run(programs, &scratch.0, &path, &maps, None).await?;
     let judgement = read(&log, &path, &maps).ok_or_else(|| DiskError::Program {
         program: "postgres".to_owned(),
-        status: "no result for the access rules".to_owned(),
+        status: "a test start did not show whether the pg_hba.conf rules are valid".to_owned(),
         last_lines: first_fault(&log),
     })?;
     Ok(Judgement { tls, ..judgement })

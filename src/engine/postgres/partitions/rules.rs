@@ -111,7 +111,8 @@ fn of_server(catalog: &Catalog) -> Vec<Finding> {
     let mut found = Vec::new();
     if server.version < LEAST_VERSION {
         let problem =
-            format!("PostgreSQL {} loses its logical slots in a failover", server.version);
+            format!("PostgreSQL {} loses its logical slots in a failover, which would break \
+                replication between the sites", server.version);
         found.push(Finding::new(
             "version",
             problem,
@@ -217,13 +218,14 @@ fn replication(table: &Table) -> Vec<Finding> {
         |it: &&Column| table.it.has_full_identity && (it.is_computed || it.lacks_equality);
     if let Some(column) = table.columns.iter().find(is_unfit) {
         let problem =
-            format!("REPLICA IDENTITY FULL cannot find a row by the column {}", column.name);
+            format!("REPLICA IDENTITY FULL cannot find a row by the column {}, which is generated \
+                or has no equality operator", column.name);
         let statement = format!("ALTER TABLE {} REPLICA IDENTITY DEFAULT", table.it.name);
         found.push(match table.it.is_published {
             true => Finding::new(
                 "replica_identity",
                 problem,
-                format!("if no subscriber needs it, run: {statement}"),
+                format!("if no subscriber needs REPLICA IDENTITY FULL, run: {statement}"),
             ),
             false => Finding::new("replica_identity", problem, "").then(Stage::Columns, statement),
         });
@@ -257,7 +259,8 @@ fn replication(table: &Table) -> Vec<Finding> {
             found.push(Finding::new(
                 "trigger",
                 problem,
-                format!("rename the trigger so that it sorts before {GUARD}"),
+                format!("rename the trigger so that it sorts before {GUARD}, Regent's check \
+                    (triggers fire in name order)"),
             ));
         }
     }
@@ -304,13 +307,14 @@ fn sequence(table: &Table, column: &Column, server: &Server) -> Option<Finding> 
             return Some(Finding::new(
                 "sequence",
                 problem,
-                format!("its maximum is only {most}: {widen}"),
+                format!("the sequence must skip values so that the sites do not collide, but its \
+                    maximum is only {most}: {widen}"),
             ));
         }
         Ordering::Equal => {
             format!(
-                "{} will then reach its maximum of {most} {STRIDE} times as fast: {widen} before \
-                 it does",
+                "the sequence will skip values, so {} will reach its maximum ({most}) {STRIDE} \
+                 times as fast: {widen} before it does",
                 column.name
             )
         }

@@ -137,7 +137,8 @@ pub(crate) async fn survey(
         }
         Discovery::Foreign { found, wanted } => {
             survey.obstacles.push(format!(
-                "the data directory belongs to cluster {found}, but cluster {wanted} is expected"
+                "the data directory belongs to cluster {found}, but cluster {wanted} is expected \
+                 (these are PostgreSQL system identifiers)"
             ));
             return Ok(survey);
         }
@@ -212,7 +213,7 @@ impl Survey {
         if !spaces.is_empty() {
             self.notes.push(format!(
                 "{} tablespaces are outside the data directory: every host needs the same \
-                 directories, or others set in postgres.tablespaces",
+                 directories, or a mapping to its own in postgres.tablespaces",
                 spaces.len()
             ));
         }
@@ -270,7 +271,7 @@ impl Survey {
         if md5 != "0" && scram_only {
             self.notes.push(format!(
                 "{md5} roles have md5 passwords, which no rule in client_hba accepts: set these \
-                 passwords again, or add a rule with the md5 method"
+                 passwords again as scram-sha-256, or add a rule with the md5 method"
             ));
         }
         if !fact("slots").is_empty() {

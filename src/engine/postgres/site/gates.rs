@@ -89,7 +89,8 @@ impl Session {
         let why =
             match get::<Vec<i32>>(&row, "values")?.into_iter().find(|value| !is_declared(value)) {
                 _ if (pair.as_str(), name.as_str()) != (order.pair.as_str(), me.as_str()) => {
-                    format!("the database was set up as site {name} of pair {pair}")
+                    format!("the database was set up as site {name} of pair {pair}, which does not \
+                        match the declaration")
                 }
                 Some(value) => {
                     format!("partition value {value} is not declared: apply the newest declaration")
@@ -195,7 +196,7 @@ impl Session {
         match get::<Option<String>>(&self.row("check the subscription", sql).await?, "lacks")? {
             Some(lacks) if lacks.is_empty() => Ok(()),
             Some(lacks) => Err(SiteError::Unfit(format!(
-                "the next owner of the partition does not receive {lacks}"
+                "the next owner of the partition does not receive {lacks} through its subscription"
             ))),
             None => Err(SiteError::Unfit(
                 "the site that is to own the partition has no subscription to the other site"
@@ -214,7 +215,8 @@ impl Session {
             at.0.cast_signed()
         );
         let Some(row) = self.acknowledged("commit a heartbeat", &sql).await?.pop() else {
-            return Err(SiteError::Unfit("a row of regent.beat is missing".to_owned()));
+            return Err(SiteError::Unfit("a row of regent.beat, Regent's table for heartbeats \
+                between the sites, is missing".to_owned()));
         };
         Ok(Pulse {
             beat: beat_in(&row, "boot", "at")?,

@@ -318,8 +318,9 @@ impl<'l> Loader<'l> {
                 Some(&SqlState::LOCK_NOT_AVAILABLE) if tries < LOCK_TRIES => {}
                 Some(&SqlState::UNDEFINED_FUNCTION) => {
                     return Err(SiteError::Unfit(format!(
-                        "rows violate the constraint {constraint}: run `regent partitions add` once \
-                         with this release, which lets a refill load them"
+                        "rows violate the constraint {constraint}: run `regent partitions add` \
+                         once with this release, so that a refill (a reload from the other site) \
+                         can drop the constraint temporarily"
                     )));
                 }
                 _ => return Err(error.into()),

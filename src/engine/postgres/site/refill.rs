@@ -34,7 +34,8 @@ async fn pin(reader: &Link, tables: &[Table]) -> Result<(), SiteError> {
         return Ok(());
     };
     Err(SiteError::Unfit(format!(
-        "table {} was rewritten during the refill",
+        "table {} was rewritten during the refill (the reload from the other site), so its copy \
+         may be incomplete",
         get::<&str>(&row, "name")?
     )))
 }
@@ -150,7 +151,8 @@ impl Session {
         {
             None => Ok(()),
             Some(Table { name, .. }) => Err(SiteError::Unfit(format!(
-                "only one site replicates table {name}: migrate both, and run `regent partitions add`"
+                "only one site replicates table {name}: apply the same schema migration at both \
+                 sites, and run `regent partitions add`"
             ))),
         }
     }

@@ -140,7 +140,8 @@ impl Postgres {
         drop(link);
         if let Some(name) = refused_segment.filter(|name| catalog.has(system_identifier, name)) {
             return Ok(Err(format!(
-                "the archive may have another server's WAL in place of {name}"
+                "the archive may have another server's WAL in place of {name}: the primary fails \
+                 to archive that segment, yet the archive already has it"
             )));
         }
         let Some(oldest) = segment_of(&format!("00000000{oldest_segment}"), size) else {

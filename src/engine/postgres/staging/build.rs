@@ -184,12 +184,12 @@ impl Staging {
                 if let Some(table) = tally.changed().first() {
                     return Err(refused(format!(
                         "a background worker wrote to {table} after the last change was sent to \
-                         the copy"
+                         the copy, so the upgraded copy would miss that write"
                     )));
                 }
                 vec![format!(
-                    "proof: the copy has the primary's final marker, and the later WAL up to \
-                     {end} changes no table"
+                    "proof: the copy has every change up to the primary's final marker commit, and \
+                     the later WAL up to {end} changes no table"
                 )]
             }
             (Goal::Upgrade { version, .. }, _) => {
@@ -211,7 +211,8 @@ impl Staging {
 
     async fn clean_end(&self) -> Result<Lsn, StageError> {
         let stop = self.live.clean_stop().await?;
-        Ok(stop.ok_or_else(|| refused("the primary did not shut down cleanly"))?.end)
+        Ok(stop.ok_or_else(|| refused("the primary did not shut down cleanly, so Regent cannot \
+            verify that the copy has all of its changes"))?.end)
     }
 
     /// The stop of the primary does not wait for a standby that lags, so the rest may have to come from

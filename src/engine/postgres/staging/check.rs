@@ -207,8 +207,8 @@ impl Staging {
             && let Err(error) = self.live.demand_own_archive().await
         {
             all.push(format!(
-                "the archive would permanently miss the last WAL of the current PostgreSQL \
-                 version: {error}"
+                "archiving must work before the upgrade, or the archive would permanently miss the \
+                 last WAL of the current PostgreSQL version: {error}"
             ));
         }
         Ok(all)

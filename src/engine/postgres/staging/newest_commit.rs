@@ -53,7 +53,8 @@ impl NewestCommit {
         );
         let row = link.row("query the delayed standby", &sql, by).await?;
         if !get::<bool>(&row, "is_standby")? {
-            return Err(refused("that instance is the primary, not a delayed standby"));
+            return Err(refused("the instance to restore from is the primary, not a delayed \
+                standby"));
         }
         let checkpoint_ms = get::<i64>(&row, "checkpoint_ms")?.unsigned_abs();
         Ok(match get::<Option<i64>>(&row, "commit_ms")? {
@@ -94,7 +95,7 @@ impl NewestCommit {
             ))),
             Self::NotAfter(_) => Err(refused(format!(
                 "{what} may already contain commits after the target time {target_text}: it has \
-                 replayed no commit, and it started from a state as late as {at}"
+                 replayed no commit, and the data that it started from may be as recent as {at}"
             ))),
         }
     }

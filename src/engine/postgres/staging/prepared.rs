@@ -89,7 +89,8 @@ impl Staging {
         );
         let clone = async {
             if self.differences.are_known {
-                return Err(refused("`regent verify` has found that instances differ"));
+                return Err(refused("`regent verify` has found that instances differ, so this \
+                    standby's own data cannot be reused"));
             }
             let link = self.live.monitor(by).await?;
             while !get(&link.row("wait for the standby's replay", &sql, by).await?, "is_near")? {
@@ -132,7 +133,7 @@ impl Staging {
                      cloning the upgraded data instead, which makes the write pause longer"
                 );
                 self.discard().await?;
-                format!("{} had to be cloned in the pause of writes: {why}", self.me)
+                format!("{} had to be cloned in the pause of writes, prolonging it: {why}", self.me)
             }
         };
         self.notes.push(note);

@@ -275,7 +275,8 @@ fn is_end_of_wal(error: &StageError) -> bool {
 fn explained(error: StageError, to: Option<WallMs>) -> StageError {
     match to.filter(|_| error.to_string().contains("before configured recovery target")) {
         Some(to) => refused(format!(
-            "{WAL_ENDS} {}: a segment is missing, or nothing has committed since",
+            "{WAL_ENDS} {}: a segment is missing, or nothing has committed since (PostgreSQL needs \
+             a later commit to recognize the target time)",
             utc(to)
         )),
         None => error,

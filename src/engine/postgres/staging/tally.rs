@@ -315,7 +315,8 @@ impl Tally {
         let more = tables.len().saturating_sub(MAX_TABLES);
         lines.extend((more > 0).then(|| format!("{more} more tables")));
         lines.extend(self.is_partial.then(|| {
-            "this list is incomplete: a transaction started before the WAL that was read".to_owned()
+            "this list is incomplete: a transaction started before the WAL that was read, so its \
+             earlier changes are not counted".to_owned()
         }));
         lines.extend(self.unread().map(|why| format!("this list is incomplete: {why}")));
         lines.into_iter().map(|line| format!("{title}: {line}")).collect()

@@ -224,7 +224,7 @@ impl Promises {
             let bound = self.bound;
             let text = format!(
                 "{lost} acknowledged rows, written over {span:?}, are lost; the loss bound is \
-                 {bound:?}"
+                 {bound:?} of writes (in quorum mode, no loss is allowed)"
             );
             self.broken.push(text);
         }

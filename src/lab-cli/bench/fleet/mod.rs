@@ -124,7 +124,8 @@ impl Fleet<'_> {
         let limit = regent_rpc::files::raise_limit(2 * files as u64);
         if limit < files {
             let why =
-                format!("{services} services need {files} open files, and `ulimit -Hn` is {limit}");
+                format!("{services} services need {files} open files, and `ulimit -Hn` is {limit}: \
+                    raise that limit, or use fewer services");
             return Err(CliError::unreachable(
                 "cannot run the benchmark with these simulated services",
             )
