@@ -61,7 +61,8 @@ pub enum DiskError {
     },
     /// The data directory and the programs do not fit together.
     #[error("the data directory is from PostgreSQL {data}, but the programs in {} are version \
-         {programs}", bin.display())]
+        {programs}; install the data directory's version, or set postgres.bin_dir \
+        to its programs", bin.display())]
     OtherVersion {
         /// Version of the data.
         data: u32,
@@ -193,7 +194,7 @@ pub enum CommitError {
     #[error("the commit did not complete in time")]
     TimedOut,
     /// An earlier one still waits, and no second one is started.
-    #[error("an earlier commit is still waiting")]
+    #[error("an earlier commit by the agent is still waiting, so no new commit was started")]
     StillWaiting,
     /// It failed.
     #[error(transparent)]
@@ -277,7 +278,7 @@ pub enum RebuildError {
         why: String,
     },
     /// A server runs on it, or seems to.
-    #[error("{} may be in use by process {pid}", path.display())]
+    #[error("{} may be in use by process {pid}, according to postmaster.pid", path.display())]
     InUse {
         /// The data directory.
         path: PathBuf,

@@ -30,13 +30,15 @@ pub struct Offered {
 pub fn may_resume(heard: Heard, offered: &Offered) -> Result<(), Fact> {
     let Heard { position, timeline } = heard;
     if !offered.history.iter().any(|(line, end)| *line == timeline && position <= *end) {
-        let why = format!("the other site has lost commits up to {position} that this site has");
+        let why = format!("the other site has lost commits that this site already received from \
+            it, up to {position}");
         return Err(Fact::Broken { why, both: true });
     }
     let why = match offered.keeps_from {
         Some(from) if from <= position => return Ok(()),
-        Some(from) => format!("this site is at {position}, and the other one keeps from {from} on"),
-        None => "the other site has no usable slot for this one".to_owned(),
+        Some(from) => format!("this site needs the other site's changes from {position} on, but \
+            the replication slot there only keeps them from {from} on"),
+        None => "the other site has no usable replication slot for this site".to_owned(),
     };
     Err(Fact::Broken { why, both: false })
 }
@@ -74,12 +76,14 @@ pub fn may_shut(found: &BeforeShut, drain_ms: u64) -> Result<(), String> {
         Err("a prepared transaction has written the partition: commit it or roll it back".into())
     } else if found.oldest_writer_ms > drain_ms {
         let ms = found.oldest_writer_ms;
-        Err(format!("a transaction has been open for {ms} ms, and drain_ms is {drain_ms}"))
+        Err(format!("a transaction has been open for {ms} ms, which is longer than a move waits \
+            for it (drain_ms is {drain_ms})"))
     } else {
         match behind_ms {
             Some(..=BEHIND_AT_MOST_MS) => Ok(()),
             Some(ms) => Err(format!("the other site is {ms} ms behind")),
-            None => Err("the other site has confirmed no beat of this primary".to_owned()),
+            None => Err("the other site has confirmed no heartbeat from this primary, so its \
+                replication lag is unknown".to_owned()),
         }
     }
 }
@@ -141,7 +145,7 @@ mod tests {
             (BeforeShut { oldest_writer_ms: 51, ..fine.clone() }, "drain_ms"),
             (BeforeShut { has_prepared: true, ..fine.clone() }, "prepared"),
             (BeforeShut { echo_ms: Some(1_601), ..fine.clone() }, "1001 ms behind"),
-            (BeforeShut { echo_ms: None, ..fine.clone() }, "no beat"),
+            (BeforeShut { echo_ms: None, ..fine.clone() }, "no heartbeat"),
             (BeforeShut { problem: "no guard".into(), ..fine.clone() }, "no guard"),
         ] {
             assert!(may_shut(&found, 50).is_err_and(|why| why.contains(word)), "{word}");

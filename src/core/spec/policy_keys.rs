@@ -47,7 +47,7 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
         ..KEY },
     PolicyKey { name: "on_too_few_sync", kind: Word(|it| &mut it.on_too_few_sync),
         guard: IfWeaker(9, |was, now| now.safer(was).on_too_few_sync != now.on_too_few_sync),
-        comment: "with fewer standbys, block: commits wait | degrade: commits continue unprotected",
+        comment: "below min_sync_standbys. block: commits wait | degrade: commits are asynchronous",
         meaning: "quorum mode: what happens when fewer than `min_sync_standbys` standbys are left. \
             `\"block\"`: commits wait. `\"degrade\"`: commits continue without a synchronous \
             standby, so a failover can lose them", ..KEY },
@@ -58,7 +58,7 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
             `synchronous_commit`. `\"report\"`: Regent reports it. `\"strict\"`: Regent also \
             terminates such sessions, and refuses logins of such roles and to such databases", ..KEY },
     PolicyKey { name: "on_coordinator_loss", kind: Word(|it| &mut it.on_coordinator_loss),
-        comment: "without coordinators, hold: keep running while standbys acknowledge | stop: stop",
+        comment: "a primary without coordinators. hold: runs while standbys acknowledge | stop: stops",
         meaning: "what happens when the primary cannot reach any coordinator. `\"hold\"`: the primary \
             [keeps running while its standbys acknowledge](coordinator-outage.md). \
             `\"stop\"`: the primary stops when its lease expires", ..KEY },
@@ -96,7 +96,7 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
             of five incidents per hour in a zone", ..KEY },
     PolicyKey { name: "sync_scope", kind: Word(|it| &mut it.placement.sync_scope), level: PLACEMENT_LEVEL,
         guard: IfWeaker(12, |was, now| now.placement.sync_scope != was.placement.sync_scope),
-        comment: "everywhere | region: standbys in the primary's region | any: also one in another",
+        comment: "sync standbys: everywhere | region (the primary's) | any (also one in another)",
         meaning: "quorum mode with instances in several regions: which standbys must acknowledge a \
             commit. [Regions](regions.md#declare-the-service) compares the values", ..KEY },
     PolicyKey { name: "primary_regions", kind: List(|it| &mut it.placement.primary_regions, REGION),
@@ -124,12 +124,14 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
         level: PLACEMENT_LEVEL,
         guard: IfWeaker(13, |was, now| now.placement.hold_limit_ms != was.placement.hold_limit_ms),
         allowed: "0, or from `ttl_ms` to one day",
-        comment: "the primary stops after this long without coordinators, to limit a loss. 0: never",
+        comment: "the primary stops after this long without coordinators, to limit data loss. 0: \
+            never",
         meaning: "quorum mode: the primary stops this long after its last lease renewal, which \
             [limits the data loss when a region fails](regions.md#declare-the-service). 0: never", ..KEY },
     PolicyKey { name: "tier", kind: Small(|it| &mut it.placement.tier), level: PLACEMENT_LEVEL,
         allowed: "0 to 9",
-        comment: "importance, from 0 (highest) to 9. It sets the order of an evacuation",
+        comment: "importance, from 0 (highest) to 9. It sets the order of moves in \
+            `regent evacuate`",
         meaning: "the importance of the service, where 0 is the highest. It sets the order in which \
             an evacuation moves services", ..KEY },
     PolicyKey { name: "tags", kind: List(|it| &mut it.tags, "a word in quotes"), level: DRILLS_LEVEL,
@@ -156,7 +158,8 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
     PolicyKey { name: "detection.no_login_ms", kind: Number(|it| &mut it.detection.no_login_ms),
         level: DETECTION_LEVEL, allowed: "1,000 to 3,600,000",
         comment: "the server is running, but no login completes",
-        meaning: "the primary shows signs of activity, but no login completes", ..KEY },
+        meaning: "PostgreSQL on the primary is running and shows signs of activity, but no login \
+            completes", ..KEY },
     PolicyKey { name: "loss_bound", kind: Table,
         guard: IfWeaker(1, |was, now| now.safer(was).loss_bound != now.loss_bound),
         comment: "the maximum data loss that a failover may cause",
@@ -169,7 +172,7 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
     PolicyKey { name: "loss_bound.max_ms", kind: Number(|it| &mut it.loss_bound.max_ms),
         meaning: "how many milliseconds of the most recent commits may be lost", ..KEY },
     PolicyKey { name: "loss_bound.on_violation", kind: Word(|it| &mut it.loss_bound.on_violation),
-        comment: "refuse: never lose more | ask: approvers decide | accept: lose any amount",
+        comment: "if more could be lost. refuse: wait | ask: approvers decide | accept: fail over",
         meaning: "what happens when a failover could lose more. `\"refuse\"`: the failover waits \
             until Regent can prove a smaller loss. `\"ask\"`: Regent opens an approval request. \
             `\"accept\"`: the failover continues, whatever is lost. Only with `\"ask\"` can an \
@@ -204,7 +207,8 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
             was.approvals.needs_explicit_waiver() && !now.approvals.needs_explicit_waiver()
         }),
         example: "true",
-        comment: "true: only `approve --unproven-fence` promotes while the old primary may still run",
+        comment: "true: promoting while the old primary may still run needs `approve \
+            --unproven-fence`",
         meaning: "only `regent approve --unproven-fence` [waives the proof](approvals.md) \
             that the old primary has stopped. Recommended: without it, a plain `approve` can cause split \
             brain", ..KEY },

@@ -317,7 +317,8 @@ pub(super) fn named(all: &[Branch], wanted: History) -> Result<&Branch, String> 
         _ => {
             let names: Vec<_> = usable.map(|it| it.name(all).to_string()).collect();
             Err(format!(
-                "--timeline {wanted} does not identify exactly one of these timelines: {}",
+                "--timeline {wanted} does not identify exactly one of these timelines; specify one \
+                 as it is written here: {}",
                 names.join(", ")
             ))
         }
@@ -413,8 +414,8 @@ fn contest(winner: &Activity, rival: &Activity) -> Result<(), &'static str> {
         Err("the matching timeline ends before the target time. Specify an earlier time, or \
              restore to the timeline's end with --to end")
     } else if winner.is_brief && rival.after.is_none() && !rival.has_stop {
-        Err("the target time may fall within an earlier restore, because that timeline's primary \
-             ran only briefly")
+        Err("the target time may fall within an earlier restore: the matching timeline's primary \
+            ran only briefly, so it may have been that restore's temporary copy")
     } else {
         Ok(())
     }

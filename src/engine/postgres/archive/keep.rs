@@ -333,7 +333,8 @@ impl Postgres {
             )
         });
         let waiting = get::<Option<String>>(&row, "waiting")?.map(|name| {
-            let why = "archive_command hangs, is empty, or refers to a missing program";
+            let why = "check whether archive_command hangs, is empty, or refers to a missing \
+                program";
             format!("{name} has been waiting {STUCK} to be archived: {why}")
         });
         Ok(failed.or(waiting).filter(|_| is_on))

@@ -122,8 +122,8 @@ impl Catalog {
             .ok_or("no undamaged backup is on the primary's timeline history")?;
         if let Some(repair) = newer_than.filter(|repair| backup.ended <= *repair) {
             return Err(format!(
-                "backup {} may contain a data difference between instances that was repaired \
-                 before {}; take a new backup",
+                "backup {} may contain wrong data, because the instances' data differed and was \
+                 repaired at some time before {}; take a new backup",
                 backup.id,
                 utc(repair)
             ));
@@ -143,7 +143,8 @@ impl Catalog {
         }
         // Replay is several times slower than a copy of files.
         if count * segment_bytes > backup.bytes.max(1 << 30) {
-            return Err(format!("the WAL since backup {} is larger than the database", backup.id));
+            return Err(format!("the WAL since backup {} is larger than the database, so replaying \
+                it would be slower than pg_basebackup", backup.id));
         }
         let last_archived = first + count - 1;
         Ok(Route {
@@ -314,7 +315,8 @@ impl Catalog {
         let live = live.filter(|live| live.system == system);
         let size = backup.segment_bytes(live.map(|live| live.segment_bytes));
         let size = size.ok_or(format!(
-            "the LSNs of backup {} do not match its first WAL segment",
+            "backup {} cannot be used, because the backup program lists LSNs for it that do not \
+             match its first WAL segment",
             backup.id
         ))?;
         let archived = |number| self.archived_at(system, &line.file_of(number, size));
@@ -371,8 +373,8 @@ fn lack(backup: &Backup, segment: &str, is_later: bool) -> String {
     if is_later {
         format!(
             "the archive lacks the WAL segment {segment}, which is needed between backup {id} and \
-             the target. `regent status` shows the restorable times; the target time {ended} \
-             restores that backup without later WAL"
+             the target. Choose a time that `regent status` shows as restorable. The target \
+             time {ended} restores that backup without later WAL"
         )
     } else {
         format!("the archive lacks the WAL segment {segment}, which backup {id} needs")

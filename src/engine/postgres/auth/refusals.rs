@@ -53,7 +53,7 @@ impl Refusals {
         let faults = recent.filter_map(|(role, (_, words))| {
             let words = words.as_ref()?;
             Some(format!(
-                "role {role} cannot log in, which the next failover or switchover requires: \
+                "role {role} cannot log in, and the next failover or switchover needs this login: \
                  {words}"
             ))
         });

@@ -120,7 +120,7 @@ pub(crate) fn is_free(options: &Options, dir: &Path) -> Result<(), DiskError> {
         return Ok(());
     }
     Err(DiskError::Setting(format!(
-        "{} is in the way and was not created by Regent: rename it",
+        "Regent needs the path {}, but it already exists and was not created by Regent: rename it",
         dir.display()
     )))
 }

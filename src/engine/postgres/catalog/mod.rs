@@ -121,7 +121,8 @@ async fn put_in_force(link: &Link, part: Part<'_>) -> Result<Vec<String>, SqlErr
     for Change { object, action, .. } in compare(link, part).await? {
         if problems.iter().all(|(reported, _)| *reported != object) {
             let why =
-                format!("the statements succeeded, but {} is still needed", action.to_uppercase());
+                format!("the SQL statements succeeded, but it still differs from the declaration \
+                    ({} is still needed)", action.to_uppercase());
             problems.push((object, why));
         }
     }

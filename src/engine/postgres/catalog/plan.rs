@@ -118,7 +118,8 @@ impl Role {
     fn change(&self, found: Option<&FoundRole>) -> Option<Change> {
         let (object, role) = (format!("role {}", self.name), name(&self.name));
         if self.is_reserved(found) {
-            let sql = Err("Regent needs this role unchanged; declare a different role");
+            let sql = Err("Regent's own roles and the bootstrap superuser cannot be declared; \
+                declare a different role");
             return Some(Change { object, action: "keep", sql });
         }
         if self.absent {

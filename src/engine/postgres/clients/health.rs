@@ -122,7 +122,8 @@ impl Postgres {
             let (name, age): (&str, i32) = (get(row, "name")?, get(row, "age")?);
             if age > OLDEST_AGE {
                 health.wraparound.push(format!(
-                    "database {name} must be vacuumed within {} million transactions",
+                    "database {name} must be vacuumed within {} million transactions to prevent \
+                     transaction ID wraparound",
                     (i32::MAX - age) / 1_000_000
                 ));
             }

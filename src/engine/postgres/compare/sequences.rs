@@ -160,7 +160,8 @@ impl Comparison<'_> {
                     for name in rows.iter().filter_map(|row| get::<String>(row, "name").ok()) {
                         let object = self.named(&format!("sequence {name}"));
                         let detail =
-                            "the sequence generates values that are not assigned to this site"
+                            "the sequence generates values that are not assigned to this site, so \
+                             both sites could generate the same value"
                                 .to_owned();
                         self.differ(at, Aspect::Sequences, object, detail, Vec::new());
                     }

@@ -225,7 +225,8 @@ impl Comparison<'_> {
         // Without the right, one line stands for all tables.
         if let Some(first) = unreadable.first() {
             let why = match self.readers[SOURCE].ask(&first.sums()).await {
-                Ok(_) => "a privilege was missing when the tables were listed".to_owned(),
+                Ok(_) => "the privilege to read them was missing when the comparison began; run it \
+                    again".to_owned(),
                 Err(error) => reader::explained(&error, &self.likeness),
             };
             self.leave_out("", &format!("the rows of {} tables: {why}", unreadable.len()));

@@ -114,7 +114,8 @@ impl Servers for Standbys<'_> {
             "SELECT pg_catalog.pg_is_in_recovery()
                AND pg_catalog.pg_last_wal_replay_lsn() OPERATOR(pg_catalog.>=) '{position}'"
         );
-        until(&*session, &question, "the standby has not replayed the primary's WAL").await
+        until(&*session, &question, "the standby has not replayed the primary's latest \
+            WAL in time").await
     }
 }
 
@@ -210,8 +211,8 @@ impl Postgres {
             comparison.sequences().await;
             comparison.tables().await;
             for row in servers.own.rows("list tables", NOT_ADDED, Instant::now() + LOGIN).await? {
-                let why = "the table is not replicated: run `regent partitions add`, or list it \
-                    under `local`";
+                let why = "the table is not replicated: run `regent partitions add`, or list the \
+                    table under `local` in the pair's declaration";
                 comparison.leave_out(get(&row, "name")?, why);
             }
             if effort.is_deep {

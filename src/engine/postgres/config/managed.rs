@@ -463,7 +463,8 @@ impl Managed {
             if value.contains(['\n', '\r', '\0'])
                 || !key.chars().all(|c| c.is_ascii_alphanumeric() || "._".contains(c))
             {
-                return Err(DiskError::Setting(format!("the setting {key:?} cannot be written")));
+                return Err(DiskError::Setting(format!("the setting {key:?} has an invalid name, or \
+                    a line break or NUL in its value")));
             }
             text += &setting(key, value);
         }
