@@ -343,7 +343,7 @@ pub enum ConfigError {
         source: std::io::Error,
     },
     /// It is not what an agent's configuration looks like.
-    #[error("{} is no configuration of an agent", path.display())]
+    #[error("{} is not a valid agent configuration", path.display())]
     Form {
         /// Which.
         path: PathBuf,
@@ -408,7 +408,8 @@ impl<P: serde::de::DeserializeOwned> AgentConfig<P> {
             return value("volume_id", problem, "use the volume's id");
         }
         if self.fencer == FencerMode::Container && self.watchdog.is_some() {
-            let problem = "it cannot be used with a fencer in a container".to_owned();
+            let problem = "a watchdog device cannot be used with a fencer in a \
+                container".to_owned();
             return Err(ConfigError::Value { field: "watchdog", problem, fix: "remove the table" });
         }
         self.watchdog.as_ref().map_or(Ok(()), Watchdog::check)
@@ -509,7 +510,7 @@ impl AgentConfig {
                 || program.iter().any(|word| word.contains(char::is_control)))
         {
             let problem =
-                "the program's path is not absolute, or a word has a line break".to_owned();
+                "the program's path is not absolute, or an argument has a line break".to_owned();
             return value("backup.program", problem, "see docs/backups.md");
         }
         if let Some(ms @ ..60_000) = self.backup.as_ref().and_then(|it| it.every_ms) {
@@ -572,7 +573,7 @@ impl PostgresConfig {
         if self.copy_stall_s < 10 {
             return copy(
                 "postgres.copy_stall_s",
-                "the value is too low, because a checkpoint may take longer",
+                "the timeout is so short that a clone could be aborted during a checkpoint",
                 "use at least 10",
             );
         }

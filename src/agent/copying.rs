@@ -13,9 +13,9 @@ use crate::steps::{SOON, Tools};
 /// nor rewinds nor replaces it.
 fn other_cluster(doing: &'static str, of: &InstanceName, found: u64, wanted: u64) -> StepError {
     let why = format!(
-        "the data directory is of database system {found}, but {of} has the system identifier \
-         {wanted}; the agent will not start or change it. Move it away so that the agent can \
-         clone {of}"
+        "the data directory belongs to a different PostgreSQL cluster: its system identifier is \
+         {found}, but {of} has the system identifier {wanted}; the agent will not start or change \
+         it. Move it away so that the agent can clone {of}"
     );
     StepError { doing, why }
 }
@@ -79,10 +79,12 @@ impl Tools {
                 tracing::info!(count, "archived the remaining WAL segments of this former primary")
             }
             Ok(Err(error)) => {
-                tracing::warn!(%error, "this former primary cannot archive its last WAL segments")
+                tracing::warn!(%error, "this former primary cannot archive its last WAL segments, \
+                    so they may be missing from the archive")
             }
             Err(_) => {
-                tracing::warn!("archiving this former primary's last WAL segments timed out")
+                tracing::warn!("archiving this former primary's last WAL segments timed out, so \
+                    they may be missing from the archive")
             }
         }
         let mut relation = self.engine.compare(&line).await.map_err(failed(doing))?;
@@ -92,7 +94,9 @@ impl Tools {
             if own.timeline > line.history.timeline {
                 return Err(StepError {
                     doing,
-                    why: format!("{name} is on an older timeline than this instance"),
+                    why: format!("{name} is on an older timeline than this instance, so it may be \
+                        a former primary; this instance keeps its newer data and does not follow \
+                        it"),
                 });
             }
             let from = Position { end: own.end, timeline: own.timeline, ..Position::default() };

@@ -36,7 +36,8 @@ impl Tools {
         }
         let reason = reason.map(|reason| format!(" ({reason})")).unwrap_or_default();
         let detail =
-            format!("PostgreSQL ends at each start{reason}; see the log {}", log.display());
+            format!("PostgreSQL exits every time it is started{reason}; see the log \
+                {}", log.display());
         drop(self.reports.send(Report::Condition(ConditionKind::StartsFail, Some(detail))));
     }
 }

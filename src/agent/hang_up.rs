@@ -46,7 +46,7 @@ pub async fn meanwhile<T>(
             tracing::warn!(
                 count,
                 "killed PostgreSQL processes have not exited, probably because the disk stalls; \
-                 closed their connections"
+                 closed their connections so that clients do not keep waiting"
             );
         }
     }
@@ -88,8 +88,9 @@ fn of(namespace: &Namespace, pid: i32) -> u32 {
         if matches!(copy, Err(Errno::PERM | Errno::NOSYS)) {
             REFUSED.call_once(|| {
                 tracing::warn!(
-                    "the kernel refuses pidfd_getfd, so clients of killed PostgreSQL processes \
-                     stay connected until those processes exit"
+                    "the kernel refuses pidfd_getfd, the system call with which the agent closes \
+                     another process's connections, so clients of killed PostgreSQL processes stay \
+                     connected until those processes exit"
                 );
             });
         }

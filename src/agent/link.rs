@@ -166,7 +166,7 @@ async fn policy(client: &Client, speaker: &Speaker) -> Result<Policy, String> {
     if declared != own && (declared, own) != (Engine::Exec, Engine::Postgres) {
         return Err(format!(
             "the service is declared with engine = \"{declared}\", but agent.toml is written for \
-             \"{own}\""
+             \"{own}\"; change one of them so that they match"
         ));
     }
     Ok(spec.policy)

@@ -9,7 +9,7 @@ pub(crate) fn log(notice: Notice) {
     match notice {
         Notice::Directed(directive) => tracing::info!(
             %directive,
-            "received an order from the coordinators"
+            "received an order from the coordinators that sets what this instance must do"
         ),
         Notice::StaleDirective { have, got } => {
             let [have, got] =
@@ -17,7 +17,8 @@ pub(crate) fn log(notice: Notice) {
             tracing::warn!(
                 %have,
                 %got,
-                "refused an outdated order, because the agent has already seen a newer one"
+                "refused an outdated order from the coordinators, because the agent has already \
+                 seen a newer one"
             );
         }
         Notice::StaleCutoverOrder => {
@@ -88,7 +89,8 @@ pub(crate) fn log(notice: Notice) {
         Notice::StepAborted(step) => {
             tracing::info!(
                 step = %step.name(),
-                "{step}: aborted, because a new order arrived or the agent is stopping"
+                "{step}: aborted, because the coordinators sent a new order or the agent is \
+                 stopping"
             );
         }
         Notice::ServerEnded(ServerEnd {
@@ -112,9 +114,9 @@ pub(crate) fn log(notice: Notice) {
         }
         Notice::WitnessesLate(witnesses) => tracing::warn!(
             witnesses,
-            "no coordinator is renewing this primary's lease, and the standbys whose \
-             acknowledgements let it run without one (witnesses) have not flushed the recent WAL; \
-             the primary will stop unless they catch up"
+            "no coordinator is renewing this primary's lease, so it may run only while certain \
+             standbys (witnesses) keep up. They have not flushed the recent WAL; the primary will \
+             stop unless they catch up"
         ),
         Notice::SessionsUnseen(why) => {
             tracing::warn!(

@@ -79,7 +79,7 @@ async fn look(engine: &dyn Database, watch: &mut Watch) -> Result<(), ChangeErro
         tracing::warn!(
             slots,
             detail,
-            "the disk is nearly full; gave up unused replication slots to free their WAL"
+            "the disk is nearly full; dropped inactive replication slots to free their WAL"
         );
         // Only a checkpoint removes the WAL.
         if space.free >= CHECKPOINT_NEEDS_BYTES {

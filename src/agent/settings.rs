@@ -90,8 +90,8 @@ fn conditions(replay: &Replay, review: &Review) -> [(ConditionKind, Option<Strin
         Replay::GoesOn => None,
         Replay::Paused => Some("WAL replay was paused manually (pg_wal_replay_pause)".to_owned()),
         Replay::TooLow(low) => Some(format!(
-            "WAL replay needs higher settings, so this standby is waiting for its turn to \
-             restart: {}",
+            "WAL replay needs settings at least as high as the primary's, so this standby is \
+             waiting for its turn to restart: {}",
             demands_text(low)
         )),
     };
@@ -103,8 +103,8 @@ fn conditions(replay: &Replay, review: &Review) -> [(ConditionKind, Option<Strin
         let low = demands_text(low);
         format!(
             "{low}: Regent uses the higher value when it starts this instance as a standby; raise \
-             it here too (for WAL senders, postgres.max_senders), unless you are lowering it on \
-             all instances"
+             the setting in this instance's configuration too (for max_wal_senders, set \
+             postgres.max_senders), unless you are lowering it on all instances"
         )
     });
     let joined = |all: &[String]| (!all.is_empty()).then(|| all.join("; "));
@@ -154,7 +154,8 @@ impl Tools {
         }
         tracing::warn!(
             %error,
-            "PostgreSQL cannot reload its invalid configuration; killing PostgreSQL"
+            "PostgreSQL cannot reload its invalid configuration; killing PostgreSQL, because \
+             Regent's change cannot take effect while it runs"
         );
         self.kill().await
     }

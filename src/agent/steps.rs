@@ -109,15 +109,16 @@ impl Guard {
     /// longer than that would end in a reset of a machine that is well.
     pub(crate) fn fits(&self, doing: &'static str, arm: Option<Arm>) -> Result<Arm, StepError> {
         let arm =
-            arm.ok_or(StepError { doing, why: "no deadline is set for the fencer".to_owned() })?;
+            arm.ok_or(StepError { doing, why: "no deadline is set for the fencer (Regent's \
+                watchdog process)".to_owned() })?;
         let Some(watchdog) = self.watchdog() else { return Ok(arm) };
         let left_us = arm.until.since(regent_fencer::clock::now()).0;
         if left_us > watchdog.timeout_ms.saturating_mul(1_000) {
             return Ok(arm);
         }
         let why = format!(
-            "the watchdog's timeout of {} ms is not shorter than the {} ms left of the lease: \
-             lower the timeout, or raise policy.ttl_ms",
+            "the watchdog's timeout of {} ms is not shorter than the {} ms left of the lease, so \
+             the watchdog could reset a healthy host: lower the timeout, or raise policy.ttl_ms",
             watchdog.timeout_ms,
             left_us / 1_000
         );

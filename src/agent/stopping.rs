@@ -107,7 +107,8 @@ pub(crate) fn keep_memory(postmaster: i32) -> Option<oneshot::Sender<()>> {
 pub(crate) async fn memory_freed() {
     if tokio::time::timeout(FREED_WITHIN, MEMORY.lock()).await.is_err() {
         tracing::warn!(
-            "the old server's shared memory is not free yet; starting PostgreSQL anyway"
+            "the shared memory of the previous PostgreSQL processes is not free yet; starting \
+             PostgreSQL anyway"
         );
     }
 }

@@ -79,8 +79,8 @@ fn detail(faults: Vec<&(InstanceName, PeerFault)>) -> Option<String> {
     let (_, first) = faults.first()?;
     let names = Vec::from_iter(faults.iter().map(|(name, _)| name.as_str())).join(" or ");
     Some(format!(
-        "this instance could not replicate from {names} after a failover or switchover, because a \
-         test login fails: {}",
+        "this instance would be unable to replicate from {names} after a future failover or \
+         switchover, because a test login fails: {}",
         first.why
     ))
 }

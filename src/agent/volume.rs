@@ -37,7 +37,8 @@ pub(crate) fn bind(state_dir: &Path, id: &str, notes: &mut Notes) -> io::Result<
                 original,
                 volume = id,
                 "this volume is a copy of the instance's original volume, and may be missing \
-                 acknowledged commits; reporting it to the coordinators as a different disk"
+                 acknowledged commits; reporting it to the coordinators as a different disk, so \
+                 that they do not trust its data"
             );
             // The notebook comes first: after a crash in between, the next start still finds a copy.
             notes.change(|book| book.disk = rand::random_range(1..=u64::MAX))?;

@@ -115,7 +115,7 @@ impl AgentFile {
             return wrong(
                 "fencer",
                 "only PostgreSQL runs in a fencer's container",
-                "only PostgreSQL can run in a fencer's container",
+                "remove this setting",
             );
         }
         config.check_common()?;

@@ -119,7 +119,8 @@ impl Worker {
 
     async fn tidy(&mut self) {
         if let Err(error) = self.staging.tidy().await {
-            tracing::warn!(%error, "cannot remove the staged copy of a restore or upgrade");
+            tracing::warn!(%error, "cannot remove the staged copy of a restore or upgrade; this \
+                temporary copy of the database may still use disk space");
         }
     }
 

@@ -305,7 +305,8 @@ impl Driven {
         if end.epoch != known.epoch {
             return Err(StepError {
                 doing: "observe",
-                why: "the server's replication history does not belong to the current epoch"
+                why: "the server's replication history does not belong to the current epoch (the \
+                    period since the latest promotion), so its position cannot be trusted"
                     .to_owned(),
             });
         }

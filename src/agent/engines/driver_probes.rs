@@ -137,7 +137,8 @@ fn discarded_copies(paths: &[String]) -> Option<String> {
         count => format!(" and {} more", count - 1),
     };
     Some(format!(
-        "writes that the primary does not have may be saved in {}{others}",
+        "this instance's old data was saved before it was replaced; writes that the primary does \
+         not have may be saved in {}{others}",
         paths.first()?
     ))
 }

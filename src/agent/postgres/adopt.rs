@@ -101,7 +101,8 @@ pub async fn adopt(
     }
     if std::os::unix::net::UnixStream::connect(config.state_dir.join("fencer/socket")).is_ok() {
         let why =
-            "a Regent fencer is already running for this agent: stop the agent and the fencer";
+            "Regent's watchdog process (the fencer) is already running for this agent: stop the \
+             agent and the fencer";
         survey.obstacles.push(why.to_owned());
     }
     if config.fencer == crate::pod_fencer::FencerMode::Container

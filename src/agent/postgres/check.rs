@@ -22,7 +22,8 @@ pub async fn check(config: &AgentConfig) -> Result<Review, DiskError> {
     {
         review.faults.push(format!(
             "volume_id: state_dir was written on a different volume, {original}, so the instance \
-             will be quarantined when the agent starts"
+             will be quarantined when the agent starts: Regent will not trust its data, because a \
+             copied volume may lack commits"
         ));
     }
     // A misspelt entry would forbid nothing.
@@ -35,7 +36,7 @@ pub async fn check(config: &AgentConfig) -> Result<Review, DiskError> {
         if refused.iter().any(|(_, why)| why.contains("unrecognized configuration parameter")) {
             review.faults.push(format!(
                 "postgres.forbid_declared: {name:?} is not access, privileged, or the name of a \
-                 PostgreSQL parameter"
+                 PostgreSQL parameter, so it forbids nothing; check its spelling"
             ));
         }
     }

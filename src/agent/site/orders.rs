@@ -85,8 +85,8 @@ impl Member {
             session.deafen().await?;
         }
         if gates == Gates::Lacking {
-            let why = "a failover lost rows of a partition that was handed over; the partition \
-                accepts writes again once they are reloaded from the other site";
+            let why = "a failover lost rows of a partition that was handed over to this site; the \
+                partition accepts writes again once those rows are reloaded from the other site";
             return Err(SiteError::Unfit(why.to_owned()));
         }
         let is_done = self
@@ -143,7 +143,7 @@ impl Member {
         let gates = session.obey(&self.me, order).await?;
         if gates == Gates::Unfit {
             let why = "this site's copy of the database is incomplete, so its partitions refuse \
-                writes: let the other site take over";
+                writes: let the other site take over with `regent partitions takeover`";
             return Err(SiteError::Unfit(why.to_owned()));
         }
         if gates == Gates::Set {

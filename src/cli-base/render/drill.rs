@@ -299,9 +299,9 @@ fn event(taken: &v1::drill::Taken) -> Event {
 fn probe(drill: &v1::Drill) -> Section {
     let seen = drill.measured.clone().unwrap_or_default();
     let attempts = format!(
-        "The probe is a client that writes one row after another: {} acknowledged, {} failed. \
-         It retries quickly during an outage, so the error guard below measures time instead of \
-         attempts.",
+        "The probe is a client that writes one row after another: {} acknowledged, {} failed. It \
+         retries quickly during an outage, so the error limit below (probe_errors_percent) counts \
+         the time in which writes failed, not the attempts.",
         count(seen.acked, "write"),
         count(seen.failed, "attempt"),
     );
@@ -318,7 +318,7 @@ fn probe(drill: &v1::Drill) -> Section {
     let guards = Block::table(["Guard", "Meaning", "Aborts above", "Worst"], rows);
     let waits = drill
         .approval_ms
-        .map(|_| " The probe's guards exclude the time spent waiting for approval.");
+        .map(|_| " The time spent waiting for approval does not count toward the probe's limits.");
     Section::new("Probe and guards", [Block::Text(attempts + waits.unwrap_or_default()), guards])
 }
 

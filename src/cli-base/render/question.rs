@@ -330,8 +330,8 @@ fn answers(
             lines.push(offer("approve", "", &effect));
         }
         None => lines.push(format!(
-            "Regent cannot prove that {old} has stopped: no fence hook or hold limit applies to \
-             it.\n"
+            "Regent cannot prove that {old} has stopped: no fence hook or time limit \
+             (policy.hold_limit_ms) applies to it.\n"
         )),
     }
     if !asked.without_out && asked.answer.as_ref().is_none_or(|said| said.granted) {
@@ -347,7 +347,8 @@ fn answers(
         let terms = asked.terms.clone().unwrap_or_default();
         lines.push(match terms.expires_at_ms {
             _ if terms.goes_on_alone => {
-                format!("Without an answer, Regent promotes {candidate} when the hold ends.\n")
+                format!("Without an answer, Regent promotes {candidate} once the old primary can \
+                    no longer commit.\n")
             }
             0 => format!("Without an answer, Regent waits for {waits}.\n"),
             at => format!(

@@ -378,7 +378,8 @@ fn role_change_pairs(head: &mut Table, row: &v1::Operation) {
             loss.discarded.clone().unwrap_or_default();
         let least = if partial { "at least " } else { "" };
         let which =
-            if is_lossless && count > 0 { " that the sync set had not confirmed" } else { "" };
+            if is_lossless && count > 0 { " that the synchronous standbys had not \
+                confirmed" } else { "" };
         head.pair(
             &format!("discarded on {}", loss.instance),
             format!("{least}{count} transaction{}{which}", if count == 1 { "" } else { "s" }),
@@ -439,7 +440,8 @@ pub fn said_text(said: &v1::LastRenewal) -> String {
                     "no time limit, because no other instance may become primary".to_owned()
                 }
                 names => {
-                    format!("without coordinators, runs while every witness flushes WAL: {names}")
+                    format!("without coordinators, the primary runs while all these standbys flush \
+                        WAL: {names}")
                 }
             },
         );
@@ -452,7 +454,8 @@ pub fn said_text(said: &v1::LastRenewal) -> String {
         head.pair("paused", format!("since revision {}: {NO_PROOF}", report.pause));
     }
     if said.former_policies > 0 {
-        let why = "the primary has not confirmed the new policy; until then the safer one applies";
+        let why = "the primary has not confirmed the new policy; until it does, the safer of the \
+            old and new policies applies";
         head.pair("policy", why);
     }
     head.to_string()

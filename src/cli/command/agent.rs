@@ -349,7 +349,8 @@ async fn check(context: &Context, path: &Path, config: &AgentConfig) -> Outcome 
     let value =
         json!({ "ok": true, "service": config.service, "instance": instance, "notes": notes });
     let text = || {
-        let how = "a standby is still started, with the required value, but a primary is not";
+        let how = "Regent uses the required value when it starts this instance as a standby, but \
+            not when it starts it as a primary";
         let notes = low.iter().map(|note| format!("{note}; {how}")).chain(others.clone());
         let notes: String = notes.map(|note| format!("note: {note}\n")).collect();
         format!("{notes}{}: the configuration of instance {instance} is valid", path.display())

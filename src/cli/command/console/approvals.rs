@@ -84,11 +84,13 @@ pub async fn request(source: Source, service: &str, id: u64) -> Outcome<Value> {
     let terms = asked.terms.clone().unwrap_or_default();
     let unanswered = match question::plain_answers(asked) {
         _ if asked.answer.is_some() => {
-            "The request is approved. Regent is still waiting for the missing proof.".to_owned()
+            "The request is approved. Regent is still waiting for the missing proof, such as \
+             confirmation that the old primary has stopped.".to_owned()
         }
         Some([.., none]) => format!("Without an answer, {none}."),
         None if terms.goes_on_alone => {
-            "Without an answer, the failover runs when the hold ends.".to_owned()
+            "Without an answer, the failover runs once the old primary can no longer \
+             commit.".to_owned()
         }
         None => "Without an answer, Regent keeps waiting.".to_owned(),
     };
@@ -191,8 +193,8 @@ fn promotions(row: &v1::Operation, asked: &v1::Approval, expects_proof: bool) ->
     });
     if is_open {
         let effect = format!(
-            "Regent waits for {old} to return or for the missing proof, and discards no \
-                 commits."
+            "Regent waits for {old} to return or for proof that a failover is safe, and discards \
+             no commits."
         );
         all.push(offer(Say::Deny, &effect, "The outage lasts longer."));
     }
