@@ -86,8 +86,8 @@ fn as_fencer() -> Option<ExitCode> {
     Some(outcome.unwrap_or_else(|why| {
         eprintln!("error: the fencer cannot run: {why}");
         eprintln!(
-            "hint: the fencer is normally started by an agent, or as the command of a \
-             container; see `regent agent --help`"
+            "hint: the fencer (the database's watchdog process) is normally started by an agent, \
+             or as the command of a container; see `regent agent --help`"
         );
         ExitCode::from(error::Kind::Usage.exit_code())
     }))

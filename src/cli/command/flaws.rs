@@ -66,9 +66,9 @@ pub(super) fn of_node(config: &NodeConfig, tls: &Tls) -> Vec<Flaw> {
 fn unknown_region(preferred: &[String], known: &[&str]) -> Option<Flaw> {
     let unknown: Vec<_> = preferred.iter().filter(|it| !known.contains(&it.as_str())).collect();
     let text = format!(
-        "leader_regions: no coordinator in initial_members is in region {:?}; check the \
-         spelling. If a coordinator was added in that region later, also list a region from \
-         initial_members after it",
+        "leader_regions: no coordinator in initial_members is in region {:?}; check the spelling. \
+         If the region belongs to a coordinator that joined later, keep it, and append a region \
+         from initial_members to leader_regions",
         unknown.first()?
     );
     Some(Flaw { is_certain: unknown.len() == preferred.len(), text })

@@ -179,7 +179,7 @@ fn as_text(report: &RestoreReport) -> String {
     table.pair("new leases wait for TTL", duration::human(report.grants_held_ms));
     if report.grants_held_ms < report.owed_ms {
         let risk = "the wait is too short: old lease holders may still be active when new leases \
-             are granted";
+            are granted. Specify a longer wait with --hold-grants";
         table.pair("warning", risk);
     }
     table.pair("election leaders revoked", report.held_elections);

@@ -72,7 +72,8 @@ impl Backoff {
         }
         if directed.as_ms() < GRACE_MS[self.kill_count.min(GRACE_MS.len() - 1)] {
             return Step::Stuck(
-                "waiting longer for the slow server, because the agent has already restarted it",
+                "the server is slow, but the agent has already restarted it, so it waits longer \
+                 before the next restart",
             );
         }
         (self.kill_count, self.killed_at) = (self.kill_count.saturating_add(1), now);

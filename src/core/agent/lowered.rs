@@ -129,8 +129,8 @@ impl Local {
         }
         if let (true, Some(why)) = (told.is_strict, &self.lowered.unseen) {
             found.push(format!(
-                "the agent cannot reliably inspect sessions, so the strict policy is not \
-                 enforced: {why}"
+                "the agent cannot reliably inspect sessions, so policy.on_lowered_sync = \
+                 \"strict\" is not enforced: {why}"
             ));
         }
         found.join("; ")

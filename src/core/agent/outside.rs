@@ -136,7 +136,8 @@ impl SourceLook {
             own().find(|it| it.0 != address && (it.1 != system || it.2.timeline == at.timeline));
         if let Some((rival, ..)) = rival {
             return Err(format!(
-                "both {rival} and {address} accept writes, so the agent does not switch to either"
+                "both {rival} and {address} accept writes, so the agent cannot tell which is the \
+                 real primary, and does not switch to either"
             ));
         }
         match copy
@@ -144,7 +145,8 @@ impl SourceLook {
             .filter(|own| own.timeline > at.timeline && !leaves_out(Mutant::SourceIsNewest))
         {
             Some(_) => Err(format!(
-                "{address} accepts writes, but on an older timeline than this standby's"
+                "{address} accepts writes, but on an older timeline than this standby's, so it may \
+                 be a former primary; not following it"
             )),
             None => Ok((address, at, names)),
         }

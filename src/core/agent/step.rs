@@ -119,7 +119,8 @@ pub fn next(notebook: &Notebook, world: &World) -> Step {
         Order::Stop { fence } => stop(notebook, world, *fence, false),
         Order::Resign { fence } => stop(notebook, world, *fence, true),
         Order::Quarantined if world.is_running() => Step::Kill,
-        Order::Quarantined => Step::Stuck("quarantined: this instance must be cloned again"),
+        Order::Quarantined => Step::Stuck("quarantined: Regent no longer trusts the data of this \
+            instance; see docs/runbooks.md before you clone it again"),
     }
 }
 
@@ -168,7 +169,8 @@ fn lead(notebook: &Notebook, world: &World, epoch: Epoch, set: &SyncSet) -> Step
         (Data::Present(OnDisk::Primary), Run::Down) => Step::StartPrimary,
         (Data::Present(OnDisk::Standby(_)), Run::Down) => Step::StartStandby(None),
         (_, Run::Standby) if world.timeline == 0 => {
-            Step::Stuck("no timeline is reserved for the promotion")
+            Step::Stuck("cannot promote yet: the coordinators have not assigned the new timeline \
+                ID")
         }
         (_, Run::Standby) => Step::Promote(world.timeline),
     }
@@ -341,7 +343,8 @@ fn copy(world: &World) -> Step {
         (Aim::None | Aim::Unknown, ..) => Step::Rest,
         (_, _, Run::Primary) => Step::Kill,
         (_, Data::Empty | Data::Broken, _) => {
-            Step::Stuck("cannot clone: the source has no primary to follow")
+            Step::Stuck("cannot clone: the agent has found no usable primary among the external \
+                hosts in follow.hosts")
         }
         (_, Data::Present(OnDisk::Primary), Run::Down) => Step::CloseOnDisk,
         (_, _, Run::Down) => Step::StartStandby(None),

@@ -56,7 +56,7 @@ impl fmt::Display for Step {
             Self::Rest => write!(f, "idle"),
             Self::Stuck(why) => write!(f, "{why}"),
             Self::Kill => write!(f, "killing the server"),
-            Self::ShutDown => write!(f, "stopping the server after its last write"),
+            Self::ShutDown => write!(f, "shutting down the server cleanly"),
             Self::Withdraw => write!(f, "stopping a primary that is not allowed to accept writes"),
             Self::CloseOnDisk => write!(f, "marking the data directory as a standby"),
             Self::FindEnd => write!(f, "finding the end of the WAL"),
@@ -84,7 +84,7 @@ impl fmt::Display for Step {
             }
             Self::EnsureSlots => write!(f, "updating the replication slots"),
             Self::SetNames(set) => write!(f, "setting the synchronous standbys to {set}"),
-            Self::Block => write!(f, "making commits wait for the other region"),
+            Self::Block => write!(f, "making commits wait for a standby in another region"),
             Self::StartPrimary => write!(f, "starting as primary"),
             Self::Promote(0) => write!(f, "promoting"),
             Self::Promote(timeline) => write!(f, "promoting to timeline {timeline} or later"),
@@ -95,8 +95,10 @@ impl fmt::Display for Step {
             Self::ReportCovered(_) => {
                 write!(f, "reporting that the synchronous standbys have caught up")
             }
-            Self::ReportPromoted(epoch) => write!(f, "reporting the promotion of epoch {epoch}"),
-            Self::ReportHistory(epoch, _) => write!(f, "reporting the history of epoch {epoch}"),
+            Self::ReportPromoted(epoch) => write!(f, "reporting to the coordinators that this \
+                instance was promoted (epoch {epoch})"),
+            Self::ReportHistory(epoch, _) => write!(f, "reporting the ID of the replication \
+                history that began with this promotion (epoch {epoch})"),
             Self::SetGates(_) => write!(f, "allowing or blocking writes for each partition"),
             Self::Open => write!(f, "opening to clients"),
             Self::Greet => write!(f, "allowing logins, but no reads yet"),

@@ -181,8 +181,9 @@ impl Expiry {
             decision.say(
                 false,
                 format!(
-                    "the lease timers are at revision {clocks}, but the state is at revision \
-                     {state}; suspending lease expiry"
+                    "the lease timers are at revision {clocks}, but the cluster's state is at \
+                     revision {state}, so they may be out of date; suspending lease expiry until \
+                     they match"
                 ),
             );
             return decision;
@@ -253,7 +254,8 @@ impl Expiry {
                     false,
                     format!(
                         "session {session} has not confirmed its lease of {name} (epoch {epoch}), \
-                         but leads other elections; waiting for its TTL to expire"
+                         but holds other, confirmed leases; waiting for the session's TTL to \
+                         expire instead of revoking this lease"
                     ),
                 );
             } else {
@@ -282,8 +284,9 @@ fn open_grants(view: &View<'_>, clock: &mut NodeClock, decision: &mut Decision) 
     }
     if !clock.is_waiting() {
         let text = format!(
-            "leases of up to {held_ms} ms from before the cluster's restore or recovery \
-             (incarnation {incarnation}) may still be valid; granting no leases until they expire"
+            "leases of up to {held_ms} ms from before the cluster's restore or recovery (which \
+             began cluster generation {incarnation}) may still be valid; granting no leases until \
+             they expire"
         );
         decision.say(false, text);
     }
@@ -291,8 +294,8 @@ fn open_grants(view: &View<'_>, clock: &mut NodeClock, decision: &mut Decision) 
         decision.say(
             true,
             format!(
-                "all leases from before the cluster's restore or recovery (incarnation \
-                 {incarnation}) have expired; granting leases again"
+                "all leases from before the cluster's restore or recovery (which began cluster \
+                 generation {incarnation}) have expired; granting leases again"
             ),
         );
         decision.commands.push(Command::Cluster(ClusterCommand::OpenGrants { incarnation }));

@@ -8,8 +8,8 @@ use crate::mutant::{Mutant, leaves_out};
 /// Refused: a higher epoch has acted here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "epoch {given} is over: this resource has already accepted the newer epoch {highest}; check \
-     who holds the lease now"
+    "epoch {given} is over: this resource has already accepted the newer epoch {highest} (fencing \
+     token), so the request is refused; check who holds the lease now"
 )]
 pub struct EpochOver {
     /// What the request carried.

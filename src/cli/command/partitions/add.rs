@@ -81,7 +81,8 @@ fn login(args: &Args, side: Side, site: &v1::PairSite) -> Outcome<Option<(Login,
 /// One pass over both sites, with the pair as it was before.
 async fn pass(context: &Context, cluster: &Cluster, args: &Args) -> Outcome<(v1::Pair, Added)> {
     let pair = get(cluster, &args.pair).await?;
-    let odd = || "the coordinator returned an invalid description of the pair".to_owned();
+    let odd = || "the coordinator returned an invalid description of the active-active \
+        pair".to_owned();
     let spec = pair_spec_in(pair.spec.clone().unwrap_or_default()).or_internal(odd)?;
     let [first, second] = &pair.sites[..] else { return Err(CliError::internal(odd())) };
     let owns_all =
@@ -151,7 +152,8 @@ pub(super) async fn run(context: &Context, cluster: &Cluster, args: Args) -> Out
         || match (added.tables.len(), &added.mended[..]) {
             (0, _) if !refilled.is_empty() => {
                 format!(
-                    "the sites of {name} have the same data again, after a refill of {}",
+                    "the sites of {name} have the same data again, after a refill of {} (a reload \
+                     of the other site's partitions)",
                     refilled.join(" and ")
                 )
             }

@@ -105,21 +105,26 @@ impl Machine {
         }
         let so = match purpose {
             Purpose::Directive(told, _) => return self.put_off(told, error),
-            Purpose::Start { .. } => "this start is not recorded as accepted by the coordinators",
+            Purpose::Start { .. } => "the agent cannot record that the coordinators have accepted \
+                it since it started",
             Purpose::Latch => {
-                "after a restart, the agent would forget that this primary needs a confirmed lease"
+                "after a restart, the agent would forget that this primary may run only with a \
+                 lease that the coordinators have confirmed"
             }
             Purpose::Certify => {
-                "this primary cannot keep running on standby acknowledgements if its lease expires"
+                "if the coordinators become unreachable, this primary stops when its lease \
+                 expires, even if its standbys still acknowledge commits"
             }
             Purpose::Pledge(_) => {
                 "the agent cannot confirm to the coordinators that this instance has stopped or \
                  detached"
             }
-            Purpose::Host => "after a reboot this primary may need an approval",
+            Purpose::Host => "after a reboot of this host, this primary may need an operator's \
+                approval to start again",
             Purpose::HoldRecord => {
                 self.record_is_in_doubt();
-                "a hold (running without the coordinators) may not survive a restart of the agent"
+                "if the agent restarts while the coordinators are unreachable, this primary may \
+                 stop"
             }
             Purpose::Lead => "this instance cannot become primary",
         };
@@ -130,7 +135,8 @@ impl Machine {
         let problem = format!("cannot write the agent's state file: {error}");
         if self.local.problem != problem {
             self.local.problem = problem;
-            self.log(Notice::NotStored { error, so: "the coordinators' new order is postponed" });
+            self.log(Notice::NotStored { error, so: "the agent postpones the coordinators' latest \
+                instruction until it can write the file" });
         }
         if self.book.led != Epoch::NONE && ends_a_primary(&told.directive.order) {
             self.latch("another instance may be primary");

@@ -248,8 +248,9 @@ fn shortfall(it: Shortfall, service: &str) -> Advice {
             format!("set policy.loss_bound.max_ms to {usual_ms}, or use quorum mode"),
         ),
         Shortfall::HoldLimit => say(
-            "a failover cannot rely on policy.hold_limit_ms, because an earlier fencer process of \
-             this primary ran without that limit",
+            "a failover cannot rely on policy.hold_limit_ms, because an earlier fencer (watchdog \
+             process) of this primary ran without that limit, so the primary is not certain to \
+             stop in time",
             format!("regent switchover {service} --reason ..."),
         ),
     }

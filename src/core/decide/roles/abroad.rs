@@ -78,7 +78,8 @@ impl<'l> Look<'l> {
             }
             if self.is_renewing() {
                 return Some(Action::Wait(
-                    "the primary has just renewed its lease; waiting for its next renewal"
+                    "the primary has just renewed its lease; waiting for its next renewal, to see \
+                     whether it is still running"
                         .to_owned(),
                 ));
             }
@@ -157,8 +158,8 @@ impl<'l> Look<'l> {
             return self.open(
                 row,
                 format!(
-                    "hold_limit_ms has passed, and the policy allows a loss of {loss}; failing \
-                     over"
+                    "the primary has not renewed its lease within hold_limit_ms, so it has \
+                     stopped, and the policy allows a loss of {loss}; failing over"
                 ),
             );
         }

@@ -30,7 +30,8 @@ impl Look<'_> {
             let heir = self.heir(row).filter(|_| lasted >= patience || row.due.is_empty());
             return Some(heir.map_or(Action::Wait(waits), |candidate| {
                 let text = format!(
-                    "cutover {}: making {candidate} primary; the other instances follow later",
+                    "cutover {} (a restore, upgrade or rollback): making {candidate} primary; the \
+                     other instances follow later",
                     row.id
                 );
                 self.change(CutoverChange::Grant { id: row.id, candidate }, text)
@@ -55,8 +56,8 @@ impl Look<'_> {
             && self.role.fence.is_none()
         {
             let text = format!(
-                "cutover {}: approval request {} is no longer valid ({why}); requesting approval \
-                 again",
+                "cutover {} (a restore, upgrade or rollback): approval request {} is no longer \
+                 valid ({why}); requesting approval again",
                 row.id, asked.id
             );
             let again = ApprovalCommand::AskAgain { approval: asked.id };

@@ -87,7 +87,7 @@ impl Look<'_> {
                     declared.name
                 ),
                 Engine::Driver if self.role.epoch != Epoch::NONE => format!(
-                    "{}, with no bound for the loss of a former primary's writes",
+                    "{}, although any number of a former primary's writes may be lost",
                     declared.name
                 ),
                 _ => declared.name.to_string(),
@@ -115,9 +115,11 @@ impl Look<'_> {
         let remedy = match self.spec.policy.loss_bound.on_violation {
             OnViolation::Accept => return None,
             OnViolation::Ask if self.view.state.level() >= EVIDENCE_LEVEL => return None,
-            OnViolation::Ask => "upgrade all coordinators to get an approval request",
+            OnViolation::Ask => "upgrade all coordinators, so that Regent can ask an operator to \
+                approve a primary",
             OnViolation::Refuse => {
-                "set loss_bound.on_violation = \"ask\" to get an approval request"
+                "set loss_bound.on_violation = \"ask\", so that Regent asks an operator to approve \
+                 a primary"
             }
         };
         Some(Action::Wait(format!("no first primary yet: {why}; {remedy}")))

@@ -78,8 +78,8 @@ impl Look<'_> {
         }
         if self.view.state.level() < EVIDENCE_LEVEL {
             return wait(&format!(
-                "the former primary is not reporting, and replacing it safely needs feature level \
-                 {EVIDENCE_LEVEL}. Upgrade all coordinators"
+                "the former primary is not reporting, and replacing it safely needs a newer Regent \
+                 release (feature level {EVIDENCE_LEVEL}). Upgrade all coordinators"
             ));
         }
         let reason = match case.lacks_former_primary() {

@@ -153,7 +153,8 @@ impl<'l> Look<'l> {
             matches!(&fence.kind, FenceKind::Failover { verdict, .. } if verdict == GRANT_AGAIN);
         let waits = || {
             Action::Wait(
-                "waiting for the primary to stop before it starts in a new epoch".to_owned(),
+                "waiting for the primary to stop before it restarts as primary (in a new \
+                 epoch)".to_owned(),
             )
         };
         (is_such && since < STOPS_WITHIN)

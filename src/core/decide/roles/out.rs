@@ -51,8 +51,9 @@ impl Look<'_> {
         if !is_limited || self.case(None).is_none_or(|case| case.earlier_limit_ms().is_some()) {
             return Action::Fine;
         }
-        let why = "a failover cannot rely on hold_limit_ms, because an earlier fencer process of \
-            this primary ran without that limit";
+        let why = "a failover cannot rely on hold_limit_ms, because an earlier fencer (watchdog \
+            process) of this primary ran without that limit, so the primary is not certain to stop \
+            in time";
         Action::Wait(format!(
             "{why}; run `regent switchover {}` to put the limit in force",
             self.name
@@ -74,8 +75,8 @@ impl Look<'_> {
         let (service, holder, fence) = (self.name.clone(), self.role.holder.as_ref()?, fence.fence);
         let by_limit = self.passed_limit_ms(&case).map(|limit_ms| {
             let text = format!(
-                "{holder} has not renewed its lease within hold_limit_ms ({limit_ms} ms); \
-                 recording it as fenced"
+                "{holder} has not renewed its lease within hold_limit_ms ({limit_ms} ms); it must \
+                 have stopped by now, so recording it as fenced"
             );
             (limit_ms, text)
         });

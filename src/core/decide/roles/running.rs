@@ -46,8 +46,8 @@ impl<'l> Look<'l> {
         let (to, why) = match self.obstacle(finding)? {
             _ if may_be_busy => {
                 return Some(Action::Wait(format!(
-                    "{what}; the server may only be busy, and a failover would not be automatic; \
-                     waiting for its agent until the lease expires"
+                    "{what}; the server may only be busy, and a failover would not be automatic, \
+                     so waiting for the primary's agent to report until its lease expires"
                 )));
             }
             Obstacle::Loss(to, why) => (to, why),

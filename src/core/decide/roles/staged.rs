@@ -28,7 +28,8 @@ impl Look<'_> {
         };
         if self.lacks_standbys(fence, to) && since < BACK_AFTER {
             return Some(Action::Wait(format!(
-                "waiting for the future standbys of {to} to confirm that they have detached"
+                "waiting for the future standbys of {to} to confirm that they have detached from \
+                 the old primary"
             )));
         }
         Some(self.try_grant(fence, candidate).unwrap_or_else(|why| {

@@ -168,7 +168,8 @@ impl Look<'_> {
         if self.view.now.since(since) <= verdict::SILENT_AFTER && self.region_may_be_gone(&finding)
         {
             return Action::Wait(format!(
-                "{what}; its whole region may be down; waiting for the standbys there"
+                "{what}; the primary's whole region may be down, so waiting to see whether the \
+                 standbys there still report"
             ));
         }
         if let Some(question) = self.spare_running(&finding).or_else(|| self.hold_back(&finding)) {

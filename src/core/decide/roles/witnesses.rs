@@ -63,8 +63,9 @@ impl Look<'_> {
         };
         let witness = case.hold_witnesses().find(has_waited)?;
         let text = format!(
-            "witness standby {witness} has detached, and has flushed no WAL for {ttl_ms} ms, so \
-             the old primary can no longer run without its lease; recording that"
+            "the old primary can commit without a lease only while standby {witness} confirms it, \
+             and that standby has detached and flushed no WAL for {ttl_ms} ms; recording that the \
+             old primary can no longer do so"
         );
         (self.has_facts && !case.is_hold_over()).then_some((ttl_ms, text))
     }

@@ -56,7 +56,8 @@ const WITHOUT_PLACE: &[(&[&str], Fate, &str)] = &[
         "postgresql.remove_data_directory_on_rewind_failure",
         "postgresql.remove_data_directory_on_diverged_timelines", "check_timeline", "member_slots_ttl",
         "ignore_slots", "max_timelines_history"],
-        Fate::Needless, "Regent always rewinds or clones, and keeps only its own slots"),
+        Fate::Needless, "Regent always rewinds or clones a diverged instance, and keeps only its \
+            own replication slots"),
     (&["postgresql.connect_address", "postgresql.config_dir"], Fate::Needless,
         "the address comes from the host list, and `regent agent adopt` finds the files"),
     (&["restapi.cafile", "restapi.verify_client"], Fate::Warning,
@@ -70,12 +71,13 @@ const WITHOUT_PLACE: &[(&[&str], Fate, &str)] = &[
     (&["postgresql.create_replica_methods", "postgresql.basebackup", "postgresql.pgbackrest"],
         Fate::Unsupported, "Regent clones with pg_basebackup"),
     (&["watchdog"], Fate::Unsupported,
-        "Regent fences PostgreSQL through the kernel; to add a watchdog device, use [watchdog] \
-         in the agent's configuration"),
+        "Regent has its own watchdog process (the fencer), which kills the primary; to add a \
+         watchdog device, use [watchdog] in the agent's configuration"),
     (&["slots"], Fate::Unsupported,
         "physical slots do not survive a failover; for logical slots, see docs/postgres-replication.md"),
     (&["standby_cluster"], Fate::Unsupported,
-        "do not adopt this cluster: let a new service follow its primary, see docs/follow.md"),
+        "a standby cluster cannot be adopted; declare a new service that replicates from the same \
+         external primary (docs/follow.md)"),
     (&["tags.replicatefrom", "tags.nostream"], Fate::Unsupported,
         "every standby streams directly from the primary"),
     (&["primary_start_timeout", "master_start_timeout", "primary_stop_timeout", "master_stop_timeout"],
@@ -171,8 +173,8 @@ impl Carried {
     fn replication(&mut self, is_sync: bool, is_strict: bool, is_failsafe: bool) {
         if !is_sync {
             set(&mut self.service, "policy.mode", "lease");
-            let why = "replication is asynchronous, so a failover can lose about one lease period \
-                 of commits (see policy.loss_bound); mode = \"quorum\" loses none";
+            let why = "replication is asynchronous, so a failover can lose the commits of about \
+                the last policy.ttl_ms (see policy.loss_bound); mode = \"quorum\" loses none";
             self.note(Fate::Warning, "synchronous_mode", why);
         } else if !is_strict {
             set(&mut self.service, "policy.on_too_few_sync", "degrade");
@@ -244,8 +246,8 @@ impl Carried {
                 )
             }
             "maximum_lag_on_failover" => {
-                let why = "Regent also counts one lease period of WAL as possibly lost, and waits \
-                     for approval above this limit";
+                let why = "a failover waits for approval if the standby's lag plus the WAL of one \
+                    lease period (policy.ttl_ms) exceeds this limit";
                 self.note(Fate::Warning, key, why);
                 (&mut self.service, "policy.loss_bound.max_bytes", number(value)?.into())
             }
@@ -349,7 +351,8 @@ impl Carried {
             "synchronous_commit"
                 if !["on", "true", "yes"].contains(&value.to_lowercase().as_str()) =>
             {
-                let why = "Regent sets it to on, unless postgresql.conf has remote_apply";
+                let why = "Regent sets synchronous_commit to on, unless postgresql.conf has \
+                    remote_apply";
                 return Ok(Taken::Not(Fate::Warning, why.to_owned()));
             }
             _ => {

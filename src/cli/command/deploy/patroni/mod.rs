@@ -64,8 +64,8 @@ impl Files {
                 files.locals.push((path.clone(), keys));
             } else if files.dynamic.replace(keys).is_some() {
                 return Err(refused(format!(
-                    "{} is a second file without `scope`; only one file can be the output of \
-                     `patronictl show-config`",
+                    "{} is a second file without `scope`; such a file is read as the output of \
+                     `patronictl show-config`, so pass only one",
                     path.display()
                 )));
             }

@@ -48,7 +48,8 @@ pub fn read(text: &str) -> Result<Keys, String> {
             }
             Event::MappingEnd => {
                 let (anchor, items) = open.pop().unwrap_or_default();
-                let unfilled = "a key is not a string; render a template before you import it";
+                let unfilled = "a key is not a string, as happens with unfilled template \
+                    variables; render a template before you import it";
                 (anchor, table(&items).ok_or_else(|| wrong(unfilled))?.into())
             }
             _ => continue,
