@@ -58,7 +58,8 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
             `synchronous_commit`. `\"report\"`: Regent reports it. `\"strict\"`: Regent also \
             terminates such sessions, and refuses logins of such roles and to such databases", ..KEY },
     PolicyKey { name: "on_coordinator_loss", kind: Word(|it| &mut it.on_coordinator_loss),
-        comment: "a primary without coordinators. hold: runs while standbys acknowledge | stop: stops",
+        comment: "a primary without coordinators. hold: runs while standbys acknowledge | \
+            stop: stops",
         meaning: "what happens when the primary cannot reach any coordinator. `\"hold\"`: the primary \
             [keeps running while its standbys acknowledge](coordinator-outage.md). \
             `\"stop\"`: the primary stops when its lease expires", ..KEY },
