@@ -70,7 +70,7 @@ impl NodeContext {
         let status = self.leadership.status();
         let others = status.members.iter().filter(|(id, _, _)| *id != self.node);
         let asked = others.map(|(id, member, _)| async move {
-            let silent = || format!("coordinator {id} did not report its profile");
+            let silent = || format!("coordinator {id} did not report its timing profile");
             let Ok(mut client) = self.peers.cluster(*id, &member.address) else {
                 return Some(silent());
             };

@@ -16,7 +16,8 @@ pub enum Resize {
 }
 
 const REPLACE: &str =
-    "delete the PersistentVolumeClaims one at a time, and the operator replaces each";
+    "to apply the change, delete the PersistentVolumeClaims one at a time, and the operator \
+     replaces each";
 
 fn request(claim: &Value) -> &str {
     text(claim, "/spec/resources/requests/storage")
@@ -65,7 +66,7 @@ fn judge(claim: &Value, size: &str) -> Result<bool, String> {
     Err(if bytes(requested) > bytes(capacity) {
         format!(
             "the PersistentVolumeClaim {name} requests {requested}, which can only be reduced to \
-             a size above {capacity}"
+             a size above {capacity}, its volume's current capacity"
         )
     } else {
         format!("the PersistentVolumeClaim {name} cannot shrink; set the size back to {requested}")

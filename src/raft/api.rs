@@ -126,7 +126,7 @@ pub enum ConsensusError {
     #[error("no quorum answers")]
     NoQuorum,
     /// No answer within the deadline; the proposal may still take effect.
-    #[error("no answer in time; the outcome is unknown")]
+    #[error("no answer in time; the outcome is unknown, so the change may still take effect")]
     Unknown,
     /// Too many proposals are under way.
     #[error("too many changes are already waiting to be written to the Raft log")]

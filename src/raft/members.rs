@@ -147,8 +147,8 @@ impl Consensus {
         let lag = last.saturating_sub(peer.matched.unwrap_or(0));
         if peer.matched.is_none() || lag > self.inner.config.promote_lag_entries {
             return refuse(format!(
-                "coordinator {id} is {lag} entries behind, at most {} are allowed: try again when it has \
-                 caught up",
+                "coordinator {id} is {lag} entries behind, at most {} are allowed for a new \
+                 voter: try again when it has caught up",
                 self.inner.config.promote_lag_entries
             ));
         }
@@ -275,7 +275,8 @@ impl Inner {
         self.must_lead()?;
         self.check_storage()?;
         let _guard = self.membership.try_lock().map_err(|_| {
-            ConsensusError::Membership("another membership change is under way".into())
+            ConsensusError::Membership("another membership change is under way; retry when it \
+                has finished".into())
         })?;
         self.finish_joint_locked().await?;
         self.change_locked(change, retain).await

@@ -159,7 +159,7 @@ pub(crate) fn decode_head(
         return Err(broken("the snapshot is from a later term than its leader"));
     }
     if committed.is_some_and(|c| last > c && last.index() <= c.index()) {
-        return Err(broken("the snapshot contradicts what is committed here"));
+        return Err(broken("the snapshot contradicts the entries that this coordinator has committed"));
     }
     Ok((vote, meta))
 }

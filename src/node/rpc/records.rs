@@ -83,7 +83,7 @@ impl OperationHandler {
             let state = self.0.state.read();
             may_abort(&state, key.1, &record)?;
             return state.abort_command(key, record.family, reason).ok_or_else(|| {
-                let hint = "see `regent deny` and `regent approvals withdraw`";
+                let hint = "an approver can run `regent deny` or `regent approvals withdraw`";
                 status::refused(
                     "wrong_phase",
                     "a takeover cannot be aborted; only its approvers can cancel it",

@@ -145,7 +145,7 @@ impl TopologyHandler {
         }
         let why = format!(
             "PostgreSQL settings require feature level {UPKEEP_LEVEL}, but the cluster is at \
-             level {level}"
+             level {level}, which supports only the features of an older release"
         );
         Err(status::refused("feature_level", why, "upgrade all coordinators first"))
     }

@@ -142,7 +142,7 @@ impl Shared {
         for late in late {
             // Too old to extend anything (C5): not worth a place in the log.
             let _ = late.answer.send(Err(RenewError::NotProposed(
-                "the renewal waited too long in the queue".into(),
+                "the lease renewal waited too long in the queue, so it was not submitted".into(),
             )));
         }
         let Some(until) = waiting.iter().map(|w| w.until).min() else { return };

@@ -36,8 +36,8 @@ impl Unread {
         let places = u32::try_from(rows).unwrap_or(u32::MAX);
         self.rows.clone().try_acquire_many_owned(places).map_err(|_| {
             let text = format!(
-                "other watchers have not read their snapshots yet, so {rows} more rows would \
-                 exceed the {} that this coordinator buffers for them",
+                "cannot start the watch now: other watchers have not read their snapshots yet, \
+                 so {rows} more rows would exceed the {} that this coordinator buffers for them",
                 self.most
             );
             status::overloaded(text, RETRY_AFTER)

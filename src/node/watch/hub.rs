@@ -261,7 +261,8 @@ impl Shared {
         }
         if inner.index.count() >= self.config.max_watchers {
             let text = format!(
-                "this coordinator has reached its limit of {} watchers",
+                "this coordinator has reached its limit of {} watchers (clients that stream \
+                 changes)",
                 self.config.max_watchers
             );
             return Err(status::quota("max_watchers", text));

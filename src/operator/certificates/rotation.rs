@@ -40,7 +40,8 @@ pub async fn maintain(kube: &Kube, of: &Coordinator, about: &Value) -> Result<Ro
     };
     let damaged = || {
         Error::other(format!(
-            "spec.certificates: the Secret {} is damaged; restore or delete it",
+            "spec.certificates: the Secret {} is damaged; restore or delete it (if it is \
+             deleted, the operator rotates to a new CA)",
             name(&secret)
         ))
     };

@@ -40,8 +40,8 @@ pub async fn reconcile(context: &Context, kube: &Kube, object: &Value) -> Result
 
     if is_deleted(object) {
         let users = guards::users(&kube.cached(crate::api::POSTGRES).await?, object).join(", ");
-        let fix = "delete those resources. Or set spec.paused and create the Coordinator again, \
-            which keeps its data";
+        let fix = "to finish the deletion, delete those resources. To keep the Coordinator \
+            instead, set spec.paused and create the Coordinator again, which keeps its data";
         outcome.stall(
             "InUse",
             format!(

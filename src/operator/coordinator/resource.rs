@@ -21,7 +21,7 @@ const DURATION: &str = "^[1-9][0-9]{0,4}[hms]$";
     group = "regent.example.org",
     version = "v1alpha1",
     kind = "Coordinator",
-    doc = "The nodes of Regent, which decide the failovers of the databases in a namespace.",
+    doc = "Regent's coordinators, which decide the failovers of the databases in a namespace.",
     namespaced,
     status = "Status",
     validation = kube::core::Rule::new("self.metadata.name.matches('^[a-z][-a-z0-9]{0,29}$')")
@@ -35,8 +35,9 @@ const DURATION: &str = "^[1-9][0-9]{0,4}[hms]$";
     {
         "rule": "has(self.issuerRef) ? has(oldSelf.issuerRef) && self.issuerRef == oldSelf.issuerRef \
                  : !has(oldSelf.issuerRef)",
-        "message": "issuerRef cannot change, because running pods would not trust the new issuer; \
-                    create another Coordinator, and move each database by spec.source",
+        "message": "issuerRef cannot change, because running pods would not trust the new \
+            issuer; create another Coordinator, and copy each database into a new Postgres that \
+            uses it, with spec.source",
     },
     {
         "rule": "!has(self.issuerRef) || duration(self.certificates.lifetime) >= duration('1h')",
@@ -44,7 +45,8 @@ const DURATION: &str = "^[1-9][0-9]{0,4}[hms]$";
     },
     {
         "rule": "!has(self.issuerRef) || self.certificates.authority == 1",
-        "message": "certificates.authority: with issuerRef, rotate the authority at the issuer",
+        "message": "certificates.authority: this field cannot be used with issuerRef; rotate the \
+            CA at the cert-manager issuer",
     },
 ]))]
 pub struct Spec {
@@ -56,8 +58,9 @@ pub struct Spec {
     pub image: Option<String>,
     /// The timing of elections: lan for zones of one region, fast for one building, wan for regions.
     #[schemars(extend("enum" = ["lan", "fast", "wan"], "x-kubernetes-validations" = [
-        { "rule": "self == oldSelf", "message": "the profile cannot change; \
-            create another Coordinator, and move each database by spec.source" },
+        { "rule": "self == oldSelf", "message": "the profile cannot change; create another \
+            Coordinator, and copy each database into a new Postgres that uses it, with \
+            spec.source" },
     ]))]
     pub profile: String,
     pub storage: Storage,
@@ -131,7 +134,8 @@ pub struct Certificates {
     )))]
     #[schemars(extend("x-kubernetes-validations" = [{
         "rule": "self.all(it, !it.endsWith('/kubernetes'))",
-        "message": "the operator needs the name kubernetes; rotate the authority instead",
+        "message": "the name kubernetes cannot be revoked, because the operator uses it; rotate \
+            the CA instead, by raising certificates.authority",
     }]))]
     pub revoked: Vec<String>,
 }

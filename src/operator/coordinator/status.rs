@@ -121,11 +121,13 @@ fn unready(facts: &Facts, status: &Status, outcome: &Outcome) -> Option<Finding>
     } else if facts.cluster_id.is_none() {
         Some((
             "NoLeader",
-            "the operator cannot reach a leading coordinator that has a majority".into(),
+            "the operator cannot reach a leading coordinator that is in contact with a majority \
+             of the coordinators".into(),
         ))
     } else {
         (outcome.router_count() == 0)
-            .then(|| ("NoRouter", "no router is ready to update the Services".into()))
+            .then(|| ("NoRouter", "no router pod is ready to update the Services, so they would \
+                not follow a failover".into()))
     }
 }
 
@@ -150,7 +152,8 @@ fn unprotected(facts: &Facts, outcome: &Outcome) -> Option<Finding> {
         None => (
             "SharedWorker",
             format!(
-                "a majority of the coordinators run on the same Kubernetes node, {}",
+                "a majority of the coordinators run on the same Kubernetes node, {}, so losing \
+                 it would stop automatic failover",
                 needed.host
             ),
         ),
@@ -164,8 +167,9 @@ fn loss(facts: &Facts) -> Option<Finding> {
         let recorded = slot.usable_claim().map_or("", |it| object::annotation(&it.object, ADDRESS));
         if !["", &slot.address].contains(&recorded) {
             let message = format!(
-                "the Service {} must have its original IP address {recorded}; free that address, \
-                 and delete the Service so that it is recreated",
+                "the Service {} must have its original IP address {recorded}, which is recorded \
+                 on its coordinator's PersistentVolumeClaim; free that address, and delete the \
+                 Service so that it is recreated",
                 slot.name
             );
             return Some(("AddressLost", message));
@@ -187,8 +191,8 @@ fn loss(facts: &Facts) -> Option<Finding> {
         (
             "DataLost",
             format!(
-                "{evidence} shows that a cluster existed before, but the number of its intact \
-                 volumes, {intact}, is not a majority; {fix}"
+                "{evidence} shows that a cluster existed before, but too few of its \
+                 coordinators' volumes are intact ({intact}) to form a majority; {fix}"
             ),
         )
     })

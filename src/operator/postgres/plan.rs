@@ -213,8 +213,8 @@ impl Facts<'_> {
             None if is_restored => self.nodes.spec().map(|_| Next::Do(Step::Pause(UNTIL_RESUMED))),
             None if must_wait => Some(Next::Do(Step::Pause(UNTIL_ARMED))),
             Some(UNTIL_RESUMED) => {
-                let fix = "make sure that the original is not running anywhere, then accept the \
-                    loss with `regent resume";
+                let fix = "make sure that the database that the volumes were copied from is not \
+                    running anywhere, then accept the loss with `regent resume";
                 let message = format!("{UNTIL_RESUMED}; {fix} {}`", self.nodes.role.service);
                 Some(Next::Stall(LOSS_UNKNOWN, message))
             }
@@ -245,7 +245,7 @@ impl Facts<'_> {
         let why =
             self.instances.iter().find_map(Instance::weakness).filter(|_| self.is_lease_mode())?;
         let fix = if self.nodes.is_established {
-            "until you fix that, its failover needs an approval"
+            "until you fix that, a failover away from that instance needs an approval"
         } else {
             "use quorum mode"
         };
@@ -474,7 +474,8 @@ impl Facts<'_> {
         let next = if work(&trial).is_some_and(|it| it.done.is_empty()) {
             let fix = "revert the change, or run `regent restart` with the name of one standby";
             let message =
-                format!("{first} needs a restart, but no standby has tested {settings}; {fix}");
+                format!("{first} needs a restart, but no standby has tested {settings} by \
+                    restarting first; {fix}");
             Next::Stall("RestartPending", message)
         } else if work(&reason).is_some() {
             Next::Stall(

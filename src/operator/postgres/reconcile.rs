@@ -152,8 +152,9 @@ async fn work(
     }
     let given = spec.pod_template.as_ref().and_then(|it| it.run_as_user);
     if pass.record.is_started && given != pass.record.target.pod.template.run_as_user {
-        let why = "spec.podTemplate.runAsUser: the data files belong to the previous user ID; \
-            create another Postgres whose spec.source refers to this one";
+        let why = "spec.podTemplate.runAsUser: the change is not applied, because the data files \
+            belong to the previous user ID; to use the new ID, create another Postgres whose \
+            spec.source refers to this one";
         report.open.push(Next::Unapplied(why.to_owned()));
     }
     let mut wanted = wanted.ok();
@@ -161,8 +162,8 @@ async fn work(
         declared.policy.follow = None;
     }
     if plan::is_abandoned(spec, &nodes) {
-        let why = "spec.source.primary was removed before the takeover; set it again, or delete \
-            the Postgres";
+        let why = "spec.source.primary was removed before the takeover, while this service still \
+            replicates from that external primary; set it again, or delete the Postgres";
         report.open.push(Next::Stall("InvalidSpec", why.to_owned()));
         wanted = None;
     }

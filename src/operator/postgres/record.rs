@@ -207,8 +207,8 @@ impl Record {
             return None;
         };
         Some(format!(
-            "spec.{field}: the existing data was created with {kept}; recreate the resource with \
-             the same setting"
+            "spec.{field}: the existing data was created with {kept}, and that cannot change; \
+             recreate the resource with the same setting"
         ))
     }
 

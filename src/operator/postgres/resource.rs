@@ -136,8 +136,9 @@ fn usual_key() -> String {
     "password".to_owned()
 }
 
-const NEW_RESOURCE: &str = "it cannot change; create another Postgres, whose spec.source names this one. \
-    Without data, delete this one with its claims and Secrets, and create it again";
+const NEW_RESOURCE: &str = "it cannot change after creation; create another Postgres, whose \
+    spec.source refers to this one. If this one has no data yet, delete it with its \
+    PersistentVolumeClaims and Secrets, and create it again";
 
 fn rules() -> Value {
     let rule = |path, rule, message| json!({ "fieldPath": path, "rule": rule, "message": message });
@@ -146,13 +147,15 @@ fn rules() -> Value {
         rule(
             ".bootstrap",
             "self.bootstrap == oldSelf.bootstrap || has(self.source)",
-            "it cannot change; use spec.roles and spec.databases"
+            "it cannot change after creation; to add roles or databases, use spec.roles and \
+             spec.databases"
         ),
         rule(".walStorage", "has(self.walStorage) == has(oldSelf.walStorage)", NEW_RESOURCE),
         rule(
             ".instances",
             "self.instances > 1 || self.policy.mode == 'lease'",
-            "quorum mode needs a standby; use at least 2, or policy.mode lease",
+            "quorum mode needs a standby; use at least 2 instances, or set policy.mode to lease \
+             (asynchronous)",
         ),
         rule(
             ".bootstrap.owner",

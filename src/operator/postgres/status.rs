@@ -111,7 +111,8 @@ impl Report {
             _ => None,
         });
         let pause =
-            spec.paused.then_some(("Paused", "spec.paused is set; automatic failover still works"));
+            spec.paused.then_some(("Paused", "spec.paused is set, so the operator applies no \
+                changes; automatic failover still works"));
         // A stalled change is not finished, so a wait for Reconciling=False must not end.
         for (kind, cause) in
             [("Reconciling", wait.or(stall)), ("Stalled", stall), ("Paused", pause)]
@@ -142,7 +143,8 @@ impl Report {
                 (Some(false), "NotRouted", format!("the -rw Service does not point to {primary}"))
             }
             _ if nodes.declared.is_none() => {
-                (Some(false), "NoPrimaryYet", "the service is not declared yet".to_owned())
+                (Some(false), "NoPrimaryYet", "the service is not declared yet: the \
+                    coordinators do not have its configuration".to_owned())
             }
             _ if nodes.follows() => (
                 Some(false),
@@ -175,7 +177,8 @@ impl Report {
                 Some("about" | "no-standby") if !is_lease_mode && !nodes.role.unprotected => (
                     Some(false),
                     "SyncSetIncomplete",
-                    "the standbys that are reporting may be missing the newest commits",
+                    "the standbys that are reporting may be missing the newest commits, so \
+                     promoting one of them could lose data",
                 ),
                 Some("about" | "no-standby") => {
                     (Some(false), "Unprotected", "a failover can lose commits")
@@ -221,7 +224,7 @@ impl Report {
         let (holds, reason, message) = match (problem, restorable) {
             (Some(problem), _) => (Some(false), "ArchiveFails", problem),
             (_, None) => {
-                (None, "NoReport", "the primary has not reported the contents of the archive")
+                (None, "NoReport", "the primary has not reported the contents of the backup archive")
             }
             (_, Some(it)) if it.windows.is_empty() => {
                 (Some(false), "NoBackup", "no base backup yet")

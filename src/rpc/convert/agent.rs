@@ -190,7 +190,8 @@ pub fn agent_in(instance: &InstanceName, message: v1::AgentMessage) -> Result<Fr
     use v1::agent_message::Message as M;
     match message.message {
         None => {
-            Err(Invalid::new("message", "it is not set or not known", "set the message's content"))
+            Err(Invalid::new("message", "it is not set, or has a value that this release does \
+                not know", "set the message's content"))
         }
         Some(M::Hello(hello)) => {
             let id = request("hello.request", hello.request)?;
@@ -230,7 +231,7 @@ fn ask_in(instance: &InstanceName, what: Option<v1::ask::What>) -> Result<Ask, I
         None => {
             return Err(Invalid::new(
                 "ask.what",
-                "it is not set or not known",
+                "it is not set, or has a value that this release does not know",
                 "set the request's content",
             ));
         }
@@ -379,7 +380,8 @@ pub fn instruction_out(told: &Instruction, node: u64) -> v1::CoordinatorMessage 
 pub fn coordinator_in(message: v1::CoordinatorMessage) -> Result<FromCoordinator, Invalid> {
     use v1::coordinator_message::Message as M;
     match message.message {
-        None => Err(Invalid::new("message", "it is not set or not known", "upgrade the agent")),
+        None => Err(Invalid::new("message", "it is not set, or has a value that this release \
+            does not know", "upgrade the agent")),
         Some(M::Answer(answer)) => {
             Ok(FromCoordinator::Answer(answer.number, outcome_in(answer.outcome)?))
         }
@@ -398,7 +400,8 @@ fn outcome_in(outcome: Option<v1::ask_answer::Outcome>) -> Result<Outcome, Inval
     Ok(match outcome {
         None => {
             let fix = "upgrade the agent";
-            return Err(Invalid::new("answer.outcome", "it is not set or not known", fix));
+            return Err(Invalid::new("answer.outcome", "it is not set, or has a value that this \
+                release does not know", fix));
         }
         Some(O::Accepted(accepted)) => Outcome::Accepted {
             boot: positive("answer.accepted.boot", accepted.boot)?,

@@ -193,7 +193,7 @@ pub fn expect(field: &str, expect: Option<v1::Expect>) -> Result<Expect, Invalid
         Some(Condition::Revision(0)) => Err(Invalid::new(
             format!("{field}.revision"),
             "0 is not a valid revision",
-            "use absent for a row that must not exist",
+            "to require that the row does not exist, use the condition `absent`",
         )),
         Some(Condition::Revision(revision)) => Ok(Expect::Revision(Revision(revision))),
     }
@@ -252,8 +252,9 @@ pub fn watch_from(field: &str, from: Option<v1::WatchFrom>) -> Result<From, Inva
         None | Some(v1::WatchFrom { revision: 0, .. }) => Ok(From::Snapshot),
         Some(v1::WatchFrom { incarnation: 0, .. }) => Err(Invalid::new(
             format!("{field}.incarnation"),
-            "a revision is given without its incarnation",
-            "pass both values as you received them in the stream's stamps",
+            "a revision is given without its incarnation (the number of the cluster's history, \
+             which changes with every restore)",
+            "pass both values as you received them in the stamp of the last watch message",
         )),
         Some(from) => Ok(From::After(
             Incarnation { counter: from.incarnation, id: from.incarnation_id },

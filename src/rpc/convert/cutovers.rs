@@ -22,7 +22,8 @@ pub fn goal_in(
     now: WallMs,
 ) -> Result<(Goal, Depth), Invalid> {
     let goal = match &request.goal {
-        None => return Err(Invalid::new("goal", "it is not set or not known", "specify one")),
+        None => return Err(Invalid::new("goal", "it is not set, or has a value that this release \
+            does not know", "specify what to do, such as a restore or an upgrade")),
         Some(begin::Goal::Restore(it)) => restore_in(service, it, now)?,
         Some(
             begin::Goal::RestoreOn(v1::RestoreOnGoal { restore, .. })
@@ -37,7 +38,8 @@ pub fn goal_in(
     };
     let depth = match request.depth() {
         begin::Depth::Unspecified => {
-            return Err(Invalid::new("depth", "it is not set or not known", "start with DRY_RUN"));
+            return Err(Invalid::new("depth", "it is not set, or has a value that this release \
+                does not know", "start with DRY_RUN"));
         }
         begin::Depth::DryRun => Depth::DryRun,
         begin::Depth::Rehearsal => Depth::Rehearsal,
@@ -68,7 +70,8 @@ pub fn history_in(field: &str, text: &str) -> Result<Option<History>, Invalid> {
         Invalid::new(
             field,
             "it is not a valid timeline",
-            "use a timeline number such as 3, or SYSTEM/3",
+            "use a timeline number such as 3, or SYSTEM/3, where SYSTEM is the database system \
+             identifier",
         )
     };
     (!text.is_empty()).then(|| text.parse().map_err(wrong)).transpose()

@@ -112,7 +112,8 @@ pub fn directive_in(field: &str, directive: v1::Directive) -> Result<Directive, 
     let order = match directive.order {
         None => {
             let fix = "upgrade to a release that supports it";
-            return Err(Invalid::new(at("order"), "it is not set or not known", fix));
+            return Err(Invalid::new(at("order"), "it is not set, or has a value that this \
+                release does not know", fix));
         }
         Some(O::Wait(_)) => Order::Wait,
         Some(O::Lead(v1::Lead { set: Some(set) })) => {
@@ -196,7 +197,7 @@ pub fn receipt_in(
     let proof = proof_in(receipt.proof).ok_or_else(|| {
         Invalid::new(
             format!("{field}.proof"),
-            "it is not set or not known",
+            "it is not set, or has a value that this release does not know",
             "specify which kind of fencing this confirmation reports",
         )
     })?;

@@ -152,7 +152,8 @@ pub fn rejected(rejection: &Rejection) -> Status {
         Rejection::Quarantined { service, .. } => (
             String::new(),
             format!(
-                "check `regent services show {service}`, then run `regent services unquarantine`"
+                "check `regent services show {service}` and fix the cause, then run `regent \
+                 services unquarantine`"
             ),
         ),
         // `status` suggests only a command that the open role change accepts.

@@ -108,7 +108,8 @@ pub fn kind_in(kind: i32, in_place: bool, discard: bool) -> Result<WorkKind, Inv
         Ok(v1::work::Kind::Reload) => Ok(WorkKind::Reload),
         Ok(v1::work::Kind::Reinit) => Ok(WorkKind::Reinit { discard }),
         Ok(v1::work::Kind::Unspecified) | Err(_) => {
-            Err(Invalid::new("kind", "it is not set or not known", "use restart, reload or reinit"))
+            Err(Invalid::new("kind", "it is not set, or has a value that this release does not \
+                know", "use restart, reload or reinit"))
         }
     }
 }

@@ -51,13 +51,13 @@ fn begin(dir: &Path) -> Result<Rotated, PkiError> {
     let bundle = dir.join("bundle.crt");
     if next_crt.exists() && !next_key.exists() {
         return Err(PkiError::Order(
-            "the switch to the new CA was interrupted: run the step `switch` again",
+            "the switch to the new CA was interrupted: run `regent pki rotate switch` again",
         ));
     }
     let ca = Authority::read(dir, "ca")?;
     let current = read_text(&dir.join("ca.crt"))?;
     if !next_crt.exists() && count(&read_text(&bundle)?) > 1 {
-        return Err(PkiError::Order("a CA rotation is in progress: run the step `finish` first"));
+        return Err(PkiError::Order("a CA rotation is in progress: run `regent pki rotate finish` first"));
     }
     if !next_crt.exists() {
         let pair = authority::make(&ca.trust, CA_DAYS)?;
@@ -72,17 +72,17 @@ fn begin(dir: &Path) -> Result<Rotated, PkiError> {
     Ok(Rotated {
         written: vec![bundle],
         next: "distribute bundle.crt to every process, wait until all have loaded it, then run \
-               the step `switch`",
+            `regent pki rotate switch`",
     })
 }
 
 fn switch(dir: &Path) -> Result<Rotated, PkiError> {
     let (next_crt, next_key) = (dir.join("next.crt"), dir.join("next.key"));
     if next_key.exists() && !next_crt.exists() {
-        return Err(PkiError::Order("no new CA has been created yet: run the step `begin` first"));
+        return Err(PkiError::Order("no new CA has been created yet: run `regent pki rotate begin` first"));
     }
     if !next_crt.exists() && count(&read_text(&dir.join("bundle.crt"))?) < 2 {
-        return Err(PkiError::Order("no new CA has been created yet: run the step `begin` first"));
+        return Err(PkiError::Order("no new CA has been created yet: run `regent pki rotate begin` first"));
     }
     // The key first: between the two renames `next.crt` alone says where to go on.
     if next_key.exists() {
@@ -104,14 +104,14 @@ fn switch(dir: &Path) -> Result<Rotated, PkiError> {
     Ok(Rotated {
         written,
         next: "give every process its new certificate and key, wait until all have loaded them, \
-               then run the step `finish`",
+            then run `regent pki rotate finish`",
     })
 }
 
 fn finish(dir: &Path) -> Result<Rotated, PkiError> {
     if dir.join("next.crt").exists() || dir.join("next.key").exists() {
         return Err(PkiError::Order(
-            "certificates are still signed by the old CA: run the step `switch` first",
+            "certificates are still signed by the old CA: run `regent pki rotate switch` first",
         ));
     }
     let current = read_text(&dir.join("ca.crt"))?;

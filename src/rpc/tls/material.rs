@@ -194,7 +194,8 @@ impl Material {
         let lost =
             files.revoked.as_ref().and_then(|list| list.parent()).filter(is_missing).map(|dir| {
                 let text = format!(
-                    "tls.revoked: the directory {} does not exist, so no certificate is denied",
+                    "tls.revoked: the directory {} does not exist, so no certificate is denied; \
+                     correct the path of the deny list",
                     dir.display()
                 );
                 Flaw { is_certain: false, text }

@@ -264,7 +264,7 @@ impl Tls {
             if let Some(problem) = problem.as_ref().filter(|_| problem != logged) {
                 tracing::error!(
                     problem,
-                    "the certificate files have a problem that an operator must fix"
+                    "the certificate files have a problem that an administrator must fix"
                 );
             }
             logged = problem;

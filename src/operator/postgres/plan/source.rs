@@ -21,8 +21,8 @@ impl Facts<'_> {
         let spec = self.spec.filter(|_| !self.nodes.is_established)?;
         if self.record.is_started {
             let why = format!(
-                "spec.source is ignored, because the service has already had data; run `regent \
-                 database restore {}`",
+                "spec.source is ignored, because it applies only to a service that has never had \
+                 data; to restore from the archive, run `regent database restore {}`",
                 self.nodes.role.service
             );
             let is_empty =

@@ -64,8 +64,9 @@ impl Facts<'_> {
             }
             Stage::Run if has_succeeded => {
                 return stall(&format!(
-                    "the data is back at PostgreSQL version {major}; raise spec.upgrade.attempt \
-                     to upgrade again, or remove spec.upgrade"
+                    "the upgrade succeeded earlier, but the data is back at PostgreSQL version \
+                     {major}; raise spec.upgrade.attempt to upgrade again, or remove \
+                     spec.upgrade"
                 ));
             }
             _ if has_succeeded => return None,

@@ -81,10 +81,12 @@ pub fn problems(spec: &Spec) -> Vec<String> {
         let locks_out = *ensure == Ensure::Absent || *login == Some(false);
         if is_reserved || is_long(name) {
             all.push(format!(
-                "spec.roles: the name {name} is reserved or too long; use another one"
+                "spec.roles: the name {name} is reserved or too long; use another one (postgres, \
+                 public, none, pg_* and regent_* are reserved)"
             ));
         } else if *name == spec.bootstrap.owner && locks_out {
-            all.push(format!("spec.roles: {name} is bootstrap.owner, and must be able to log in"));
+            all.push(format!("spec.roles: {name} is bootstrap.owner, and must be able to log in; \
+                do not set ensure: absent or login: false for it"));
         }
     }
     for Database { name, ensure, .. } in spec.databases.iter().flatten() {
@@ -92,7 +94,8 @@ pub fn problems(spec: &Spec) -> Vec<String> {
         if name == "template0" || is_long(name) || is_needed && *ensure == Ensure::Absent {
             all.push(format!(
                 "spec.databases: {name} is a required database that cannot be changed this way, \
-                 or its name is too long; remove the entry"
+                 or its name is too long; remove the entry (template0 cannot be listed; \
+                 postgres, template1 and bootstrap.database cannot be dropped)"
             ));
         }
     }

@@ -134,8 +134,9 @@ pub fn problems(name: &str, spec: &Spec) -> Vec<String> {
         refuse(backup.goal().is_none(), ".backup.to: write a time such as 2027-03-06T09:41:00Z");
         refuse(
             backup.s3.is_some() && backup.of == name,
-            ".backup.s3: a Postgres cannot use two archives under one name; give this Postgres \
-             another name, or use that bucket in spec.backup",
+            ".backup.s3: backup.of is this Postgres's own name, and a Postgres cannot use two \
+             archives under one name; give this Postgres another name, or use that bucket in \
+             spec.backup",
         );
     }
     if let Some(primary) = spec.outside_primary() {
