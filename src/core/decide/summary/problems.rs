@@ -385,7 +385,11 @@ impl Evidence<'_> {
                     // Without a primary that runs, its data may be the last copy.
                     let next = match self.primary_report().is_some_and(|it| it.run == Run::Primary)
                     {
-                        true => reason!(next_clone_quarantined, service, instance),
+                        true if self.is_postgres() => {
+                            reason!(next_clone_quarantined, service, instance)
+                        }
+                        // The data directory belongs to the driver, and may hold lost writes.
+                        true => reason!(next_reset_quarantined, instance),
                         false => reason!(next_explain, service),
                     };
                     found.push(Problem::new(Code::InstanceQuarantined, what, next).of(instance));

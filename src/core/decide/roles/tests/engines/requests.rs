@@ -3,10 +3,12 @@
 
 use super::super::abroad::refusal;
 use super::super::bench::*;
+use super::super::summaries::Watched;
 use super::{Rig, declared};
 use crate::authz::{Principal, Role};
 use crate::command::{ClusterCommand, Command, RoleCommand};
-use crate::id::Incarnation;
+use crate::id::{Incarnation, Nonce};
+use crate::reply::Reply;
 use crate::role::FenceKind;
 use crate::spec::{Engine, Mode, OnViolation, Policy};
 use crate::state::role::question::Say;
@@ -267,4 +269,16 @@ fn a_postgresql_standby_with_more_wal_replaces_a_candidate_that_does_not_fetch_i
     assert_eq!(bench.asked().candidate, name("b"));
     bench.cut(&["c"], false, 7_000);
     assert_eq!(bench.asked().candidate, name("c"), "{:#?}", bench.lines);
+}
+
+#[test]
+fn the_advice_for_a_quarantined_instance_keeps_the_data_of_a_driver() {
+    let mut rig = Rig::with(|_| {});
+    let (reply, ..) = rig.bench.present("c", 3, Nonce(99));
+    assert!(matches!(reply, Reply::StartQuarantined { .. }), "{reply:?}");
+    rig.hosts[2].cut_until = u64::MAX;
+    rig.run(4_000);
+    let problems = Watched::settled(rig.bench).problems;
+    let advice = Vec::from_iter(problems.iter().filter_map(|problem| problem.next.code()));
+    assert!(advice.contains(&"next_reset_quarantined"), "{problems:?}");
 }
