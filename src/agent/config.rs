@@ -409,7 +409,8 @@ impl<P: serde::de::DeserializeOwned> AgentConfig<P> {
         }
         if self.fencer == FencerMode::Container && self.watchdog.is_some() {
             let problem = "a watchdog device cannot be used with a fencer in a \
-                container".to_owned();
+                container"
+                .to_owned();
             return Err(ConfigError::Value { field: "watchdog", problem, fix: "remove the table" });
         }
         self.watchdog.as_ref().map_or(Ok(()), Watchdog::check)

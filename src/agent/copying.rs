@@ -83,8 +83,10 @@ impl Tools {
                     so they may be missing from the archive")
             }
             Err(_) => {
-                tracing::warn!("archiving this former primary's last WAL segments timed out, so \
-                    they may be missing from the archive")
+                tracing::warn!(
+                    "archiving this former primary's last WAL segments timed out, so \
+                    they may be missing from the archive"
+                )
             }
         }
         let mut relation = self.engine.compare(&line).await.map_err(failed(doing))?;
@@ -94,9 +96,11 @@ impl Tools {
             if own.timeline > line.history.timeline {
                 return Err(StepError {
                     doing,
-                    why: format!("{name} is on an older timeline than this instance, so it may be \
+                    why: format!(
+                        "{name} is on an older timeline than this instance, so it may be \
                         a former primary; this instance keeps its newer data and does not follow \
-                        it"),
+                        it"
+                    ),
                 });
             }
             let from = Position { end: own.end, timeline: own.timeline, ..Position::default() };

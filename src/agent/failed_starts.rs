@@ -35,9 +35,11 @@ impl Tools {
             return;
         }
         let reason = reason.map(|reason| format!(" ({reason})")).unwrap_or_default();
-        let detail =
-            format!("PostgreSQL exits every time it is started{reason}; see the log \
-                {}", log.display());
+        let detail = format!(
+            "PostgreSQL exits every time it is started{reason}; see the log \
+                {}",
+            log.display()
+        );
         drop(self.reports.send(Report::Condition(ConditionKind::StartsFail, Some(detail))));
     }
 }

@@ -106,8 +106,10 @@ pub(crate) async fn serve(
                 "an operator has allowed a superuser to log in on this host while Regent blocks \
                  all other client logins to this primary"
             );
-            tell(Some(format!("{role} may log in on this host, although the primary is closed to \
-                all other clients")));
+            tell(Some(format!(
+                "{role} may log in on this host, although the primary is closed to \
+                all other clients"
+            )));
         }
         let (path, text) = (state_dir.join(ANSWER), outcome.err().unwrap_or_default());
         let _ = regent_tasks::spawn_blocking(move || FILE.replace(&path, text.as_bytes())).await;

@@ -115,8 +115,10 @@ impl Agent {
             let is_idle = self.step.as_ref().is_none_or(|it| it.is_finished());
             // A new start would forget a SIGTERM.
             if is_idle && !is_stopping && self.replaces_fencer() {
-                tracing::info!("Regent's watchdog process (the fencer) is outdated; restarting the \
-                    agent to replace it");
+                tracing::info!(
+                    "Regent's watchdog process (the fencer) is outdated; restarting the \
+                    agent to replace it"
+                );
                 return Err(StartError::FencerOutdated);
             }
             if let Some(news) =

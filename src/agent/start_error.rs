@@ -34,8 +34,10 @@ pub enum StartError {
     )]
     DataReplaced,
     /// A restart has stopped the server under an outdated fencer. The caller starts the agent again at once.
-    #[error("Regent's watchdog process (the fencer) is outdated; the agent replaces it when it \
-        restarts")]
+    #[error(
+        "Regent's watchdog process (the fencer) is outdated; the agent replaces it when it \
+        restarts"
+    )]
     FencerOutdated,
     /// A server that Regent did not start. The agent does nothing to the directory while it runs.
     #[error(

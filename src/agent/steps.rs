@@ -108,9 +108,12 @@ impl Guard {
     /// The fencer feeds its watchdog until the timeout before the deadline, so a lease that is not
     /// longer than that would end in a reset of a machine that is well.
     pub(crate) fn fits(&self, doing: &'static str, arm: Option<Arm>) -> Result<Arm, StepError> {
-        let arm =
-            arm.ok_or(StepError { doing, why: "no deadline is set for the fencer (Regent's \
-                watchdog process)".to_owned() })?;
+        let arm = arm.ok_or(StepError {
+            doing,
+            why: "no deadline is set for the fencer (Regent's \
+                watchdog process)"
+                .to_owned(),
+        })?;
         let Some(watchdog) = self.watchdog() else { return Ok(arm) };
         let left_us = arm.until.since(regent_fencer::clock::now()).0;
         if left_us > watchdog.timeout_ms.saturating_mul(1_000) {

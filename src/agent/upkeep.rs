@@ -49,7 +49,8 @@ fn against(told: &Instruction, order: &VerifyOrder, tools: &Tools) -> Result<Aga
     let site = told.site.as_ref().ok_or("the service is not one of a pair of sites")?;
     let Hearing::From(source) = &site.hearing else {
         return Err("the sites are not replicating from each other, so their data cannot be \
-            compared".to_owned());
+            compared"
+            .to_owned());
     };
     let (host, port) = source.address.rsplit_once(':').unwrap_or_default();
     let other = Source {

@@ -374,17 +374,19 @@ pub fn from_status(what: &str, endpoint: &str, status: &Status) -> CliError {
             )
         }
         Code::NotFound => CliError::refused(what).because(message),
-        Code::Aborted | Code::AlreadyExists => CliError::refused(what)
-            .because(message)
-            .hint("the object of this request was changed in the meantime: check its current state \
-                before you retry"),
+        Code::Aborted | Code::AlreadyExists => CliError::refused(what).because(message).hint(
+            "the object of this request was changed in the meantime: check its current state \
+                before you retry",
+        ),
         Code::FailedPrecondition | Code::ResourceExhausted | Code::OutOfRange => {
             CliError::refused(what).because(message)
         }
         Code::Unimplemented => CliError::internal(what)
             .because(format!("{endpoint} does not support this request"))
-            .hint("the server at that address runs another version of Regent, or is not a Regent \
-                coordinator"),
+            .hint(
+                "the server at that address runs another version of Regent, or is not a Regent \
+                coordinator",
+            ),
         code => CliError::internal(what).because(format!("{endpoint}: {code:?}: {message}")),
     };
     with_details(error, status)

@@ -253,8 +253,10 @@ pub enum Refusal {
         number: RenewalNumber,
     },
     /// Epoch and number are lower than ones already seen; after a firing, not higher.
-    #[error("the lease is out of date: the fencer has already seen epoch {epoch}, renewal \
-        {number}")]
+    #[error(
+        "the lease is out of date: the fencer has already seen epoch {epoch}, renewal \
+        {number}"
+    )]
     Stale {
         /// Highest epoch seen.
         epoch: Epoch,

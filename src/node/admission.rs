@@ -289,8 +289,10 @@ impl Admission {
     /// Says what speaks against it, or that the metadata is missing.
     pub fn judge_metadata(&self, node: NodeId, metadata: &MetadataMap) -> Result<(), String> {
         let start = Start::from_metadata(metadata).ok_or_else(|| {
-            format!("coordinator {node} did not send its disk id and boot counter, which are \
-                needed to detect a disk that was restored from an older copy")
+            format!(
+                "coordinator {node} did not send its disk id and boot counter, which are \
+                needed to detect a disk that was restored from an older copy"
+            )
         })?;
         self.judge_life(node, metadata).map_err(|other| other.to_string())?;
         self.judge(node, start, held_from_metadata(metadata))

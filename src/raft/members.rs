@@ -275,8 +275,11 @@ impl Inner {
         self.must_lead()?;
         self.check_storage()?;
         let _guard = self.membership.try_lock().map_err(|_| {
-            ConsensusError::Membership("another membership change is under way; retry when it \
-                has finished".into())
+            ConsensusError::Membership(
+                "another membership change is under way; retry when it \
+                has finished"
+                    .into(),
+            )
         })?;
         self.finish_joint_locked().await?;
         self.change_locked(change, retain).await

@@ -159,7 +159,9 @@ pub(crate) fn decode_head(
         return Err(broken("the snapshot is from a later term than its leader"));
     }
     if committed.is_some_and(|c| last > c && last.index() <= c.index()) {
-        return Err(broken("the snapshot contradicts the entries that this coordinator has committed"));
+        return Err(broken(
+            "the snapshot contradicts the entries that this coordinator has committed",
+        ));
     }
     Ok((vote, meta))
 }

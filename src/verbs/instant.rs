@@ -93,7 +93,8 @@ fn logged(local: DateTime, name: &str, zone: Option<&str>) -> Result<Timestamp, 
         (Some(first), second) if second.is_none_or(|second| second == first) => Ok(first),
         (Some(_), _) => {
             Err("this time occurs twice in that time zone, because the clocks change; replace \
-                the abbreviation with a UTC offset, such as +01:00".to_owned())
+                the abbreviation with a UTC offset, such as +01:00"
+                .to_owned())
         }
         (None, _) => {
             Err(format!("this time does not occur in {zone_name} with the abbreviation {name}"))

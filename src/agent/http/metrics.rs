@@ -38,8 +38,12 @@ pub fn text(service: &str, now: &Published, restorable: Option<&Restorable>) -> 
         ("regent_agent_answers_flag", "1 while PostgreSQL answers new connections", now.answers),
         ("regent_agent_streams_flag", "1 while the instance streams from upstream", now.streams),
         ("regent_agent_attached_flag", "1 while connected to a coordinator", now.attached),
-        ("regent_agent_armed_flag", "1 if PostgreSQL is certain to be killed when Regent's \
-            watchdog process (the fencer) exits", now.armed),
+        (
+            "regent_agent_armed_flag",
+            "1 if PostgreSQL is certain to be killed when Regent's \
+            watchdog process (the fencer) exits",
+            now.armed,
+        ),
         (
             "regent_agent_problem_flag",
             "1 while the agent cannot carry out the coordinators' orders",

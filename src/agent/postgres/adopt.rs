@@ -100,8 +100,7 @@ pub async fn adopt(
         survey.obstacles.extend(starters(config, survey.running.as_ref(), survey.version));
     }
     if std::os::unix::net::UnixStream::connect(config.state_dir.join("fencer/socket")).is_ok() {
-        let why =
-            "Regent's watchdog process (the fencer) is already running for this agent: stop the \
+        let why = "Regent's watchdog process (the fencer) is already running for this agent: stop the \
              agent and the fencer";
         survey.obstacles.push(why.to_owned());
     }

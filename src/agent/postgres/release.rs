@@ -98,8 +98,10 @@ pub async fn release(
             .push(format!("{service} is not paused: run `regent pause {service}` first"));
     }
     if declared.role.as_ref().is_some_and(|role| role.fence.is_some()) {
-        release.obstacles.push(format!("a failover or switchover of {service} is in progress: wait \
-            until it has finished"));
+        release.obstacles.push(format!(
+            "a failover or switchover of {service} is in progress: wait \
+            until it has finished"
+        ));
     }
     if !declared.service && !release.stopped {
         release.obstacles.push(format!(

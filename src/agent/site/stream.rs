@@ -94,8 +94,10 @@ impl Member {
         let open = async {
             let session = self.site.open(database, Lane::Stream).await?;
             session.ok_or_else(|| {
-                SiteError::Unfit(format!("database {database} is not set up as a site of an \
-                    active-active pair"))
+                SiteError::Unfit(format!(
+                    "database {database} is not set up as a site of an \
+                    active-active pair"
+                ))
             })
         };
         match hearing {

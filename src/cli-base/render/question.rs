@@ -347,8 +347,10 @@ fn answers(
         let terms = asked.terms.clone().unwrap_or_default();
         lines.push(match terms.expires_at_ms {
             _ if terms.goes_on_alone => {
-                format!("Without an answer, Regent promotes {candidate} once the old primary can \
-                    no longer commit.\n")
+                format!(
+                    "Without an answer, Regent promotes {candidate} once the old primary can \
+                    no longer commit.\n"
+                )
             }
             0 => format!("Without an answer, Regent waits for {waits}.\n"),
             at => format!(

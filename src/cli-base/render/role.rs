@@ -377,9 +377,12 @@ fn role_change_pairs(head: &mut Table, row: &v1::Operation) {
         let v1::Discarded { count, partial, kept_in, .. } =
             loss.discarded.clone().unwrap_or_default();
         let least = if partial { "at least " } else { "" };
-        let which =
-            if is_lossless && count > 0 { " that the synchronous standbys had not \
-                confirmed" } else { "" };
+        let which = if is_lossless && count > 0 {
+            " that the synchronous standbys had not \
+                confirmed"
+        } else {
+            ""
+        };
         head.pair(
             &format!("discarded on {}", loss.instance),
             format!("{least}{count} transaction{}{which}", if count == 1 { "" } else { "s" }),
@@ -440,8 +443,10 @@ pub fn said_text(said: &v1::LastRenewal) -> String {
                     "no time limit, because no other instance may become primary".to_owned()
                 }
                 names => {
-                    format!("without coordinators, the primary runs while all these standbys flush \
-                        WAL: {names}")
+                    format!(
+                        "without coordinators, the primary runs while all these standbys flush \
+                        WAL: {names}"
+                    )
                 }
             },
         );

@@ -119,8 +119,10 @@ pub fn next(notebook: &Notebook, world: &World) -> Step {
         Order::Stop { fence } => stop(notebook, world, *fence, false),
         Order::Resign { fence } => stop(notebook, world, *fence, true),
         Order::Quarantined if world.is_running() => Step::Kill,
-        Order::Quarantined => Step::Stuck("quarantined: Regent no longer trusts the data of this \
-            instance; see docs/runbooks.md before you clone it again"),
+        Order::Quarantined => Step::Stuck(
+            "quarantined: Regent no longer trusts the data of this \
+            instance; see docs/runbooks.md before you clone it again",
+        ),
     }
 }
 
@@ -168,10 +170,10 @@ fn lead(notebook: &Notebook, world: &World, epoch: Epoch, set: &SyncSet) -> Step
         }
         (Data::Present(OnDisk::Primary), Run::Down) => Step::StartPrimary,
         (Data::Present(OnDisk::Standby(_)), Run::Down) => Step::StartStandby(None),
-        (_, Run::Standby) if world.timeline == 0 => {
-            Step::Stuck("cannot promote yet: the coordinators have not assigned the new timeline \
-                ID")
-        }
+        (_, Run::Standby) if world.timeline == 0 => Step::Stuck(
+            "cannot promote yet: the coordinators have not assigned the new timeline \
+                ID",
+        ),
         (_, Run::Standby) => Step::Promote(world.timeline),
     }
 }
@@ -342,10 +344,10 @@ fn copy(world: &World) -> Step {
         },
         (Aim::None | Aim::Unknown, ..) => Step::Rest,
         (_, _, Run::Primary) => Step::Kill,
-        (_, Data::Empty | Data::Broken, _) => {
-            Step::Stuck("cannot clone: the agent has found no usable primary among the external \
-                hosts in follow.hosts")
-        }
+        (_, Data::Empty | Data::Broken, _) => Step::Stuck(
+            "cannot clone: the agent has found no usable primary among the external \
+                hosts in follow.hosts",
+        ),
         (_, Data::Present(OnDisk::Primary), Run::Down) => Step::CloseOnDisk,
         (_, _, Run::Down) => Step::StartStandby(None),
         (Aim::Leave, Data::Present(OnDisk::Standby(Some(_))), Run::Starting) => Step::Kill,

@@ -95,10 +95,16 @@ impl fmt::Display for Step {
             Self::ReportCovered(_) => {
                 write!(f, "reporting that the synchronous standbys have caught up")
             }
-            Self::ReportPromoted(epoch) => write!(f, "reporting to the coordinators that this \
-                instance was promoted (epoch {epoch})"),
-            Self::ReportHistory(epoch, _) => write!(f, "reporting the ID of the replication \
-                history that began with this promotion (epoch {epoch})"),
+            Self::ReportPromoted(epoch) => write!(
+                f,
+                "reporting to the coordinators that this \
+                instance was promoted (epoch {epoch})"
+            ),
+            Self::ReportHistory(epoch, _) => write!(
+                f,
+                "reporting the ID of the replication \
+                history that began with this promotion (epoch {epoch})"
+            ),
             Self::SetGates(_) => write!(f, "allowing or blocking writes for each partition"),
             Self::Open => write!(f, "opening to clients"),
             Self::Greet => write!(f, "allowing logins, but no reads yet"),

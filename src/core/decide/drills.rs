@@ -502,8 +502,12 @@ fn begin(health: &Health<'_>, step: &Step, instance: InstanceName) -> Result<Tur
             // Its agent gives no receipt while it is cut off, and no order can end that.
             let failure =
                 foresee(&[Event::Kill(at), Event::Crash(primary.clone())], &[Fate::Changes]);
-            failure.map_err(|why| format!("the step would be unsafe if the primary failed \
-                meanwhile: {why}"))?;
+            failure.map_err(|why| {
+                format!(
+                    "the step would be unsafe if the primary failed \
+                meanwhile: {why}"
+                )
+            })?;
             format!("{primary} stays primary")
         }
         (_, true) => format!("{primary} stays primary"),

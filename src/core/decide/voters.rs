@@ -57,10 +57,10 @@ pub fn survive<'a>(
     }
     let too_many = if leaves_out(Mutant::MajorityOutside) { all / 2 + 1 } else { all.div_ceil(2) };
     match areas.into_iter().find(|(_, there)| *there >= too_many) {
-        Some((area, there)) => {
-            Err(format!("{area} has {there} of {all} voters, so the coordinators would lose their \
-                majority if it failed"))
-        }
+        Some((area, there)) => Err(format!(
+            "{area} has {there} of {all} voters, so the coordinators would lose their \
+                majority if it failed"
+        )),
         None => Ok(()),
     }
 }
@@ -181,8 +181,12 @@ impl Seat {
         } else if rank(best) < rank(leader) {
             (CALM, AGAIN_AFTER, "leader_regions prefers another region")
         } else {
-            (CALM, AGAIN_AFTER, "the leader shares a host or a zone with primaries, so one failure \
-                could stop both")
+            (
+                CALM,
+                AGAIN_AFTER,
+                "the leader shares a host or a zone with primaries, so one failure \
+                could stop both",
+            )
         };
         let best = best.node;
         let since = before.filter(|(node, _)| *node == best).map_or(now, |(_, since)| since);

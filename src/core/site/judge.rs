@@ -30,14 +30,18 @@ pub struct Offered {
 pub fn may_resume(heard: Heard, offered: &Offered) -> Result<(), Fact> {
     let Heard { position, timeline } = heard;
     if !offered.history.iter().any(|(line, end)| *line == timeline && position <= *end) {
-        let why = format!("the other site has lost commits that this site already received from \
-            it, up to {position}");
+        let why = format!(
+            "the other site has lost commits that this site already received from \
+            it, up to {position}"
+        );
         return Err(Fact::Broken { why, both: true });
     }
     let why = match offered.keeps_from {
         Some(from) if from <= position => return Ok(()),
-        Some(from) => format!("this site needs the other site's changes from {position} on, but \
-            the replication slot there only keeps them from {from} on"),
+        Some(from) => format!(
+            "this site needs the other site's changes from {position} on, but \
+            the replication slot there only keeps them from {from} on"
+        ),
         None => "the other site has no usable replication slot for this site".to_owned(),
     };
     Err(Fact::Broken { why, both: false })
@@ -76,14 +80,17 @@ pub fn may_shut(found: &BeforeShut, drain_ms: u64) -> Result<(), String> {
         Err("a prepared transaction has written the partition: commit it or roll it back".into())
     } else if found.oldest_writer_ms > drain_ms {
         let ms = found.oldest_writer_ms;
-        Err(format!("a transaction has been open for {ms} ms, which is longer than a move waits \
-            for it (drain_ms is {drain_ms})"))
+        Err(format!(
+            "a transaction has been open for {ms} ms, which is longer than a move waits \
+            for it (drain_ms is {drain_ms})"
+        ))
     } else {
         match behind_ms {
             Some(..=BEHIND_AT_MOST_MS) => Ok(()),
             Some(ms) => Err(format!("the other site is {ms} ms behind")),
             None => Err("the other site has confirmed no heartbeat from this primary, so its \
-                replication lag is unknown".to_owned()),
+                replication lag is unknown"
+                .to_owned()),
         }
     }
 }

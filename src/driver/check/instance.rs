@@ -176,8 +176,11 @@ impl Instance {
     pub async fn admit(&self, open: bool) -> Verdict {
         self.driver.admit(open, self.patience).await.map_err(self.failed("admit"))?;
         if self.observe().await?.is_open != open {
-            return Err(format!("observe on {} does not report is_open = \
-                {open} after admit", self.hello.instance));
+            return Err(format!(
+                "observe on {} does not report is_open = \
+                {open} after admit",
+                self.hello.instance
+            ));
         }
         Ok(())
     }

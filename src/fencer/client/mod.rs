@@ -227,7 +227,8 @@ impl Fencer {
         let unknown = || {
             ClientError::Strange(
                 "it accepts no connections (its queue is full), and the state directory has no \
-                 record of its process".into(),
+                 record of its process"
+                    .into(),
             )
         };
         let record = disk::read_init(state_dir)

@@ -147,8 +147,12 @@ impl Container {
             (fencer, _) if fencer != self.fencer => {
                 Err(io::Error::other("the container has exited"))
             }
-            (_, file) => file.ok_or_else(|| io::Error::other("the fencer's container answered \
-                without the requested file descriptor")),
+            (_, file) => file.ok_or_else(|| {
+                io::Error::other(
+                    "the fencer's container answered \
+                without the requested file descriptor",
+                )
+            }),
         }
     }
 }

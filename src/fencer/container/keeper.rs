@@ -33,8 +33,10 @@ pub(crate) const NONE_LEFT: Ask = Ask { number: u64::MAX, until_us: 0 };
 /// Serves the init until that closes the line.
 pub(crate) fn run(options: &Options) -> io::Result<()> {
     if getppid().as_raw() != 1 || !start::is_empty() {
-        return Err(io::Error::other("this internal helper must be the only child process of a \
-            container's fencer; do not start it manually"));
+        return Err(io::Error::other(
+            "this internal helper must be the only child process of a \
+            container's fencer; do not start it manually",
+        ));
     }
     SigSet::all().thread_block()?;
     let _ = rustix::thread::set_name(c"regent-keeper");

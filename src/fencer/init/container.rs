@@ -27,8 +27,10 @@ pub(crate) fn run(options: &Options) -> Result<(), InitError> {
              passes"
         ),
         Some(why) => {
-            eprintln!("the fencer is weak, so it cannot guarantee that the server stops if the \
-                fencer itself fails: {why}")
+            eprintln!(
+                "the fencer is weak, so it cannot guarantee that the server stops if the \
+                fencer itself fails: {why}"
+            )
         }
     }
     let ended = init.serve();

@@ -58,9 +58,11 @@ impl Processes {
                     // Descendants are found in /proc, and killed by their numbers there. As pid 1,
                     // or with a /proc of another namespace, those numbers would be of other
                     // processes.
-                    return Err(io::Error::other(format!("{reason}, and the fencer cannot safely \
+                    return Err(io::Error::other(format!(
+                        "{reason}, and the fencer cannot safely \
                         kill processes by PID, because it is PID 1 or /proc belongs to another PID \
-                        namespace")));
+                        namespace"
+                    )));
                 }
                 // Orphans of the program then become children of this process, so that they can be
                 // found, and their end be waited for.

@@ -180,8 +180,10 @@ impl Init<'_> {
         let cannot = |why: &str| Err(Refusal::CannotSignal(why.to_owned()));
         // Zero and below mean groups and all processes; one is the fencer.
         if pid.as_raw() <= 1 {
-            return cannot("the PID must be above 1, to identify a single process of the database \
-                server");
+            return cannot(
+                "the PID must be above 1, to identify a single process of the database \
+                server",
+            );
         }
         let weak = *self.processes.protection() != Protection::Namespace;
         if weak && pid != program {

@@ -75,7 +75,7 @@ impl DrillService for DrillHandler {
             None => {
                 return Err(Invalid::new(
                     "change",
-                    "it is not set or not known",
+                    "it is not set, or has a value that this release does not know",
                     "specify a switchover or a failover",
                 )
                 .into());

@@ -200,7 +200,8 @@ impl OperationHandler {
                 );
                 let would_replace = asked.is_denied() || to.is_some_and(|to| to != candidate);
                 if would_replace && state.level() < EVIDENCE_LEVEL {
-                    why += ", and that request cannot be replaced until all coordinators are upgraded";
+                    why +=
+                        ", and that request cannot be replaced until all coordinators are upgraded";
                 } else if would_replace {
                     why += ", and its denial is final";
                 }

@@ -56,7 +56,7 @@ async fn a_node_that_is_slower_than_the_cluster_promised_stops_until_the_promise
     let by = Instant::now() + PATIENCE;
     loop {
         let refused = set(&admin, Timing::LAN).await.expect_err("one member is slower or silent");
-        if refused.message().contains("did not report its profile") {
+        if refused.message().contains("did not report its timing profile") {
             break;
         }
         assert!(Instant::now() < by, "{refused}");

@@ -50,8 +50,10 @@ impl Identity {
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// The directory belongs to another node or another cluster.
-    #[error("{path} belongs to {found}, but this coordinator is configured as {expected}; check \
-        that it uses the right data directory and configuration file")]
+    #[error(
+        "{path} belongs to {found}, but this coordinator is configured as {expected}; check \
+        that it uses the right data directory and configuration file"
+    )]
     Foreign {
         /// The identity file.
         path: PathBuf,

@@ -189,10 +189,12 @@ pub fn agent_out(message: &FromAgent) -> v1::AgentMessage {
 pub fn agent_in(instance: &InstanceName, message: v1::AgentMessage) -> Result<FromAgent, Invalid> {
     use v1::agent_message::Message as M;
     match message.message {
-        None => {
-            Err(Invalid::new("message", "it is not set, or has a value that this release does \
-                not know", "set the message's content"))
-        }
+        None => Err(Invalid::new(
+            "message",
+            "it is not set, or has a value that this release does \
+                not know",
+            "set the message's content",
+        )),
         Some(M::Hello(hello)) => {
             let id = request("hello.request", hello.request)?;
             let hello = Hello {
@@ -380,8 +382,12 @@ pub fn instruction_out(told: &Instruction, node: u64) -> v1::CoordinatorMessage 
 pub fn coordinator_in(message: v1::CoordinatorMessage) -> Result<FromCoordinator, Invalid> {
     use v1::coordinator_message::Message as M;
     match message.message {
-        None => Err(Invalid::new("message", "it is not set, or has a value that this release \
-            does not know", "upgrade the agent")),
+        None => Err(Invalid::new(
+            "message",
+            "it is not set, or has a value that this release \
+            does not know",
+            "upgrade the agent",
+        )),
         Some(M::Answer(answer)) => {
             Ok(FromCoordinator::Answer(answer.number, outcome_in(answer.outcome)?))
         }
@@ -400,8 +406,12 @@ fn outcome_in(outcome: Option<v1::ask_answer::Outcome>) -> Result<Outcome, Inval
     Ok(match outcome {
         None => {
             let fix = "upgrade the agent";
-            return Err(Invalid::new("answer.outcome", "it is not set, or has a value that this \
-                release does not know", fix));
+            return Err(Invalid::new(
+                "answer.outcome",
+                "it is not set, or has a value that this \
+                release does not know",
+                fix,
+            ));
         }
         Some(O::Accepted(accepted)) => Outcome::Accepted {
             boot: positive("answer.accepted.boot", accepted.boot)?,

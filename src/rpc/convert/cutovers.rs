@@ -22,8 +22,14 @@ pub fn goal_in(
     now: WallMs,
 ) -> Result<(Goal, Depth), Invalid> {
     let goal = match &request.goal {
-        None => return Err(Invalid::new("goal", "it is not set, or has a value that this release \
-            does not know", "specify what to do, such as a restore or an upgrade")),
+        None => {
+            return Err(Invalid::new(
+                "goal",
+                "it is not set, or has a value that this release \
+            does not know",
+                "specify what to do, such as a restore or an upgrade",
+            ));
+        }
         Some(begin::Goal::Restore(it)) => restore_in(service, it, now)?,
         Some(
             begin::Goal::RestoreOn(v1::RestoreOnGoal { restore, .. })
@@ -38,8 +44,12 @@ pub fn goal_in(
     };
     let depth = match request.depth() {
         begin::Depth::Unspecified => {
-            return Err(Invalid::new("depth", "it is not set, or has a value that this release \
-                does not know", "start with DRY_RUN"));
+            return Err(Invalid::new(
+                "depth",
+                "it is not set, or has a value that this release \
+                does not know",
+                "start with DRY_RUN",
+            ));
         }
         begin::Depth::DryRun => Depth::DryRun,
         begin::Depth::Rehearsal => Depth::Rehearsal,

@@ -112,8 +112,12 @@ pub fn directive_in(field: &str, directive: v1::Directive) -> Result<Directive, 
     let order = match directive.order {
         None => {
             let fix = "upgrade to a release that supports it";
-            return Err(Invalid::new(at("order"), "it is not set, or has a value that this \
-                release does not know", fix));
+            return Err(Invalid::new(
+                at("order"),
+                "it is not set, or has a value that this \
+                release does not know",
+                fix,
+            ));
         }
         Some(O::Wait(_)) => Order::Wait,
         Some(O::Lead(v1::Lead { set: Some(set) })) => {

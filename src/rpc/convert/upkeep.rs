@@ -107,10 +107,12 @@ pub fn kind_in(kind: i32, in_place: bool, discard: bool) -> Result<WorkKind, Inv
         Ok(v1::work::Kind::Restart) => Ok(WorkKind::Restart { in_place }),
         Ok(v1::work::Kind::Reload) => Ok(WorkKind::Reload),
         Ok(v1::work::Kind::Reinit) => Ok(WorkKind::Reinit { discard }),
-        Ok(v1::work::Kind::Unspecified) | Err(_) => {
-            Err(Invalid::new("kind", "it is not set, or has a value that this release does not \
-                know", "use restart, reload or reinit"))
-        }
+        Ok(v1::work::Kind::Unspecified) | Err(_) => Err(Invalid::new(
+            "kind",
+            "it is not set, or has a value that this release does not \
+                know",
+            "use restart, reload or reinit",
+        )),
     }
 }
 

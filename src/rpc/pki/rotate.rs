@@ -57,7 +57,9 @@ fn begin(dir: &Path) -> Result<Rotated, PkiError> {
     let ca = Authority::read(dir, "ca")?;
     let current = read_text(&dir.join("ca.crt"))?;
     if !next_crt.exists() && count(&read_text(&bundle)?) > 1 {
-        return Err(PkiError::Order("a CA rotation is in progress: run `regent pki rotate finish` first"));
+        return Err(PkiError::Order(
+            "a CA rotation is in progress: run `regent pki rotate finish` first",
+        ));
     }
     if !next_crt.exists() {
         let pair = authority::make(&ca.trust, CA_DAYS)?;
@@ -79,10 +81,14 @@ fn begin(dir: &Path) -> Result<Rotated, PkiError> {
 fn switch(dir: &Path) -> Result<Rotated, PkiError> {
     let (next_crt, next_key) = (dir.join("next.crt"), dir.join("next.key"));
     if next_key.exists() && !next_crt.exists() {
-        return Err(PkiError::Order("no new CA has been created yet: run `regent pki rotate begin` first"));
+        return Err(PkiError::Order(
+            "no new CA has been created yet: run `regent pki rotate begin` first",
+        ));
     }
     if !next_crt.exists() && count(&read_text(&dir.join("bundle.crt"))?) < 2 {
-        return Err(PkiError::Order("no new CA has been created yet: run `regent pki rotate begin` first"));
+        return Err(PkiError::Order(
+            "no new CA has been created yet: run `regent pki rotate begin` first",
+        ));
     }
     // The key first: between the two renames `next.crt` alone says where to go on.
     if next_key.exists() {

@@ -158,9 +158,10 @@ fn read_directory(dir: &Path) -> Outcome<Vec<Declared>> {
 /// A refused declaration does not hold back the others. Returns the names of those that differ.
 async fn apply_directory(context: &Context, args: &Apply) -> Outcome<Vec<String>> {
     if args.expect_revision.is_some() {
-        return Err(CliError::usage("--expect-revision needs a single file")
-            .because("each service has its own revision, so one number cannot apply to a whole \
-                directory"));
+        return Err(CliError::usage("--expect-revision needs a single file").because(
+            "each service has its own revision, so one number cannot apply to a whole \
+                directory",
+        ));
     }
     let (all, cluster) = (read_directory(&args.file)?, Cluster::open(&context.globals)?);
     let (count, mut changed, mut refused) = (all.len(), Vec::new(), Vec::new());
@@ -244,8 +245,11 @@ async fn apply_service(
     };
     let mut lines: Vec<_> = differences.iter().map(Difference::line).collect();
     if changed && before.is_some() && lines.is_empty() {
-        lines.push("~ changed: a secret, the partitions or the order of the instances (this diff \
-            cannot show which)".to_owned());
+        lines.push(
+            "~ changed: a secret, the partitions or the order of the instances (this diff \
+            cannot show which)"
+                .to_owned(),
+        );
     }
     let has_new_settings =
         before.is_none() || differences.iter().any(|it| it.field.starts_with("postgresql"));

@@ -388,8 +388,11 @@ async fn allow(context: &Context, cluster: &Cluster, file: &Path, reason: String
         ));
     }
     context.out.note(&match asked.answer {
-        Some(_) => format!("approval {} is granted: an operator may apply the file with `regent \
-            services apply`", asked.id),
+        Some(_) => format!(
+            "approval {} is granted: an operator may apply the file with `regent \
+            services apply`",
+            asked.id
+        ),
         None => format!("approval {} needs {}", asked.id, question::needs_of(asked, terms)),
     });
     Ok(())

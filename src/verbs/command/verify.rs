@@ -220,8 +220,10 @@ fn as_text(service: &str, it: &v1::Verification, no_keys: Option<&str>) -> Strin
     );
     if found.busy_row_count > 0 {
         let count = found.busy_row_count;
-        lines.push(format!("{count} rows changed during each attempt to compare them, and were not \
-            compared"));
+        lines.push(format!(
+            "{count} rows changed during each attempt to compare them, and were not \
+            compared"
+        ));
     }
     if it.confirms_repair {
         lines.push(NEW_BACKUP.to_owned());

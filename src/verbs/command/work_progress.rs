@@ -56,7 +56,7 @@ impl Progress {
 mod tests {
     use super::*;
 
-    const FAILS: &str = "pg2: PostgreSQL ends at each start";
+    const FAILS: &str = "pg2: PostgreSQL exits every time it is started";
 
     /// What is printed for polls at these seconds.
     fn printed(polls: &[(u64, &[&str])], is_blocked: bool) -> Vec<String> {

@@ -221,7 +221,9 @@ impl<'t> Reader<'t> {
 
     /// Says that a value has the wrong type.
     pub fn wrong_type<T>(&mut self, field: String, got: &DeValue<'_>, want: &str) -> Option<T> {
-        self.problem(field, format!("it is a {}", got.type_str()), format!("write {want}"));
+        let kind = got.type_str();
+        let article = if kind.starts_with(['a', 'i']) { "an" } else { "a" };
+        self.problem(field, format!("it is {article} {kind}"), format!("write {want}"));
         None
     }
 

@@ -88,7 +88,7 @@ async fn a_standby_that_ends_at_each_start_says_why_until_it_starts_again(rig: &
         let out = rig.cluster.verb(&["explain", SERVICE]);
         String::from_utf8_lossy(&out.stdout).into_owned()
     };
-    let said = "PostgreSQL ends at each start (invalid data in file \"backup_label\")";
+    let said = "PostgreSQL exits every time it is started (invalid data in file \"backup_label\")";
     until("the reason", async || explained().contains(said)).await;
     std::fs::remove_file(&label).unwrap();
     assert_eq!(rig.redundant().await, primary);

@@ -225,7 +225,7 @@ async fn a_directive_below_the_highest_seen_is_refused_and_a_higher_one_obeyed()
     notes.change(told).unwrap();
 
     regent_lab::databases::start_agent(&mut rig.cluster.lab, standby).unwrap();
-    let said = "refused an outdated order, because";
+    let said = "refused an outdated order from the coordinators, because";
     until("the agent to refuse it", async || rig.log(standby).contains(said)).await;
     // PostgreSQL does not start for the old directive. The entries that are written meanwhile have
     // higher revisions than the highest seen.

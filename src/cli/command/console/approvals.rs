@@ -85,12 +85,14 @@ pub async fn request(source: Source, service: &str, id: u64) -> Outcome<Value> {
     let unanswered = match question::plain_answers(asked) {
         _ if asked.answer.is_some() => {
             "The request is approved. Regent is still waiting for the missing proof, such as \
-             confirmation that the old primary has stopped.".to_owned()
+             confirmation that the old primary has stopped."
+                .to_owned()
         }
         Some([.., none]) => format!("Without an answer, {none}."),
         None if terms.goes_on_alone => {
             "Without an answer, the failover runs once the old primary can no longer \
-             commit.".to_owned()
+             commit."
+                .to_owned()
         }
         None => "Without an answer, Regent keeps waiting.".to_owned(),
     };

@@ -124,8 +124,11 @@ impl Guard {
         let name = name.map_or(host, |(name, _)| name);
         let is_local = matches!(name, "127.0.0.1" | "localhost" | "[::1]");
         if !is_local && public.is_none_or(|it| it.host != name) {
-            return Some((StatusCode::FORBIDDEN, "the console does not serve this host name; use \
-                localhost, or the host in --public-url"));
+            return Some((
+                StatusCode::FORBIDDEN,
+                "the console does not serve this host name; use \
+                localhost, or the host in --public-url",
+            ));
         }
         let only_reads = matches!(*method, Method::GET | Method::HEAD);
         let is_own = |origin: &str| {
@@ -141,8 +144,11 @@ impl Guard {
         }
         let given = header("authorization").and_then(|it| it.strip_prefix("Bearer "));
         if !given.is_some_and(|it| is_same(it, &self.token)) {
-            return Some((StatusCode::UNAUTHORIZED, "the token is missing or wrong; open the \
-                console's full link, which ends in #token=..."));
+            return Some((
+                StatusCode::UNAUTHORIZED,
+                "the token is missing or wrong; open the \
+                console's full link, which ends in #token=...",
+            ));
         }
         (!only_reads && public.is_some())
             .then_some((StatusCode::FORBIDDEN, "this console is read-only"))

@@ -109,9 +109,12 @@ impl Session {
 
 async fn read(client: &Client, key: &str) -> Result<Vec<(u64, u64)>, String> {
     let value = client.read(key, CALL_WITHIN).await.map_err(|error| error.to_string())?;
-    serde_json::from_str(value.as_deref().unwrap_or("[]"))
-        .map_err(|_| format!("the key {key} has a value that the drill's test client did not \
-            write"))
+    serde_json::from_str(value.as_deref().unwrap_or("[]")).map_err(|_| {
+        format!(
+            "the key {key} has a value that the drill's test client did not \
+            write"
+        )
+    })
 }
 
 fn extended(mut spans: Vec<(u64, u64)>, number: u64) -> Vec<(u64, u64)> {

@@ -81,8 +81,11 @@ fn login(args: &Args, side: Side, site: &v1::PairSite) -> Outcome<Option<(Login,
 /// One pass over both sites, with the pair as it was before.
 async fn pass(context: &Context, cluster: &Cluster, args: &Args) -> Outcome<(v1::Pair, Added)> {
     let pair = get(cluster, &args.pair).await?;
-    let odd = || "the coordinator returned an invalid description of the active-active \
-        pair".to_owned();
+    let odd = || {
+        "the coordinator returned an invalid description of the active-active \
+        pair"
+            .to_owned()
+    };
     let spec = pair_spec_in(pair.spec.clone().unwrap_or_default()).or_internal(odd)?;
     let [first, second] = &pair.sites[..] else { return Err(CliError::internal(odd())) };
     let owns_all =

@@ -78,8 +78,13 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
 async fn of_site(context: &Context, args: OfSite, is_takeover: bool) -> Outcome<Vec<v1::Pair>> {
     let (cluster, OfSite { pair, site, reason }) = (open(context).await?, args);
     let (what, method) = match is_takeover {
-        true => (format!("request approval to give up {site} and take over its \
-            partitions"), method::ASK_TAKEOVER),
+        true => (
+            format!(
+                "request approval to give up {site} and take over its \
+            partitions"
+            ),
+            method::ASK_TAKEOVER,
+        ),
         false => (format!("refill {site}"), method::REFILL_SITE),
     };
     let request = v1::SiteRequest { request: cluster.request(), pair, site, reason };

@@ -105,8 +105,10 @@ impl Machine {
         }
         let so = match purpose {
             Purpose::Directive(told, _) => return self.put_off(told, error),
-            Purpose::Start { .. } => "the agent cannot record that the coordinators have accepted \
-                it since it started",
+            Purpose::Start { .. } => {
+                "the agent cannot record that the coordinators have accepted \
+                it since it started"
+            }
             Purpose::Latch => {
                 "after a restart, the agent would forget that this primary may run only with a \
                  lease that the coordinators have confirmed"
@@ -119,8 +121,10 @@ impl Machine {
                 "the agent cannot confirm to the coordinators that this instance has stopped or \
                  detached"
             }
-            Purpose::Host => "after a reboot of this host, this primary may need an operator's \
-                approval to start again",
+            Purpose::Host => {
+                "after a reboot of this host, this primary may need an operator's \
+                approval to start again"
+            }
             Purpose::HoldRecord => {
                 self.record_is_in_doubt();
                 "if the agent restarts while the coordinators are unreachable, this primary may \
@@ -135,8 +139,11 @@ impl Machine {
         let problem = format!("cannot write the agent's state file: {error}");
         if self.local.problem != problem {
             self.local.problem = problem;
-            self.log(Notice::NotStored { error, so: "the agent postpones the coordinators' latest \
-                instruction until it can write the file" });
+            self.log(Notice::NotStored {
+                error,
+                so: "the agent postpones the coordinators' latest \
+                instruction until it can write the file",
+            });
         }
         if self.book.led != Epoch::NONE && ends_a_primary(&told.directive.order) {
             self.latch("another instance may be primary");

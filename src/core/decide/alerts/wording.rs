@@ -162,8 +162,10 @@ impl Survey<'_> {
             AlertKind::RepeatedFailure => {
                 format!("{name} has had fewer than 3 outages in the last hour")
             }
-            AlertKind::DrillFailed => format!("{name}: the latest drill on record did not fail, so \
-                the alert is closed"),
+            AlertKind::DrillFailed => format!(
+                "{name}: the latest drill on record did not fail, so \
+                the alert is closed"
+            ),
             AlertKind::Lag => format!("{name}: region {part} no longer exceeds the RPO"),
             AlertKind::Archive => format!("{name}: no instance reports a fault of the WAL archive"),
             AlertKind::Failover => {

@@ -115,8 +115,10 @@ impl Look<'_> {
         let remedy = match self.spec.policy.loss_bound.on_violation {
             OnViolation::Accept => return None,
             OnViolation::Ask if self.view.state.level() >= EVIDENCE_LEVEL => return None,
-            OnViolation::Ask => "upgrade all coordinators, so that Regent can ask an operator to \
-                approve a primary",
+            OnViolation::Ask => {
+                "upgrade all coordinators, so that Regent can ask an operator to \
+                approve a primary"
+            }
             OnViolation::Refuse => {
                 "set loss_bound.on_violation = \"ask\", so that Regent asks an operator to approve \
                  a primary"

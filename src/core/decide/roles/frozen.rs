@@ -154,7 +154,8 @@ impl<'l> Look<'l> {
         let waits = || {
             Action::Wait(
                 "waiting for the primary to stop before it restarts as primary (in a new \
-                 epoch)".to_owned(),
+                 epoch)"
+                    .to_owned(),
             )
         };
         (is_such && since < STOPS_WITHIN)

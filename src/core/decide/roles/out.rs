@@ -130,7 +130,7 @@ impl Look<'_> {
         if self.view.now.since(since).as_ms() < call.timeout_ms.saturating_add(RECORDED_WITHIN_MS) {
             return None;
         }
-        let detail = "the node that ran it has recorded no result".to_owned();
+        let detail = "the coordinator that ran it has recorded no result".to_owned();
         let text = format!("the fence hook has timed out: {detail}");
         Some(Action::Do(
             Command::Role(

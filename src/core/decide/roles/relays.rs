@@ -46,8 +46,10 @@ impl Look<'_> {
     pub(super) fn relays(&mut self) -> Action {
         let Some((relays, reason)) = self.other_relays() else { return Action::Fine };
         let names = Vec::from_iter(relays.iter().map(InstanceName::as_str)).join(", ");
-        let text = format!("{reason}; changing the relays (standbys from which other standbys \
-            stream) to [{names}]");
+        let text = format!(
+            "{reason}; changing the relays (standbys from which other standbys \
+            stream) to [{names}]"
+        );
         let command = RoleCommand::ChooseRelays { epoch: self.role.epoch, relays, reason };
         Action::Do(Command::Role(self.name.clone(), command), text)
     }

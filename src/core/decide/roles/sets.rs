@@ -58,8 +58,11 @@ impl Look<'_> {
             return Action::Fine;
         }
         let names: Vec<_> = wanted.iter().map(InstanceName::as_str).collect();
-        let text = format!("changing the synchronous standbys from {set} to {k} of \
-            [{}]", names.join(", "));
+        let text = format!(
+            "changing the synchronous standbys from {set} to {k} of \
+            [{}]",
+            names.join(", ")
+        );
         let (service, seen) = (self.name.clone(), set.revision);
         Action::Do(
             Command::Role(service, RoleCommand::ChangeSet { seen, members: wanted, k }),

@@ -143,8 +143,11 @@ impl Catalog {
         }
         // Replay is several times slower than a copy of files.
         if count * segment_bytes > backup.bytes.max(1 << 30) {
-            return Err(format!("the WAL since backup {} is larger than the database, so replaying \
-                it would be slower than pg_basebackup", backup.id));
+            return Err(format!(
+                "the WAL since backup {} is larger than the database, so replaying \
+                it would be slower than pg_basebackup",
+                backup.id
+            ));
         }
         let last_archived = first + count - 1;
         Ok(Route {

@@ -120,9 +120,11 @@ async fn put_in_force(link: &Link, part: Part<'_>) -> Result<Vec<String>, SqlErr
     let mut problems = carry_out(link, changes).await?;
     for Change { object, action, .. } in compare(link, part).await? {
         if problems.iter().all(|(reported, _)| *reported != object) {
-            let why =
-                format!("the SQL statements succeeded, but it still differs from the declaration \
-                    ({} is still needed)", action.to_uppercase());
+            let why = format!(
+                "the SQL statements succeeded, but it still differs from the declaration \
+                    ({} is still needed)",
+                action.to_uppercase()
+            );
             problems.push((object, why));
         }
     }

@@ -52,7 +52,8 @@ impl Comparison<'_> {
             let why = match self.likeness {
                 Likeness::Site { .. } => {
                     "amcheck: run `regent verify --deep` for each site, with that site's service \
-                     name".to_owned()
+                     name"
+                        .to_owned()
                 }
                 _ => format!(
                     "amcheck: run CREATE EXTENSION amcheck; \

@@ -225,8 +225,11 @@ impl Comparison<'_> {
         // Without the right, one line stands for all tables.
         if let Some(first) = unreadable.first() {
             let why = match self.readers[SOURCE].ask(&first.sums()).await {
-                Ok(_) => "the privilege to read them was missing when the comparison began; run it \
-                    again".to_owned(),
+                Ok(_) => {
+                    "the privilege to read them was missing when the comparison began; run it \
+                    again"
+                        .to_owned()
+                }
                 Err(error) => reader::explained(&error, &self.likeness),
             };
             self.leave_out("", &format!("the rows of {} tables: {why}", unreadable.len()));

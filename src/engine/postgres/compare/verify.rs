@@ -114,8 +114,13 @@ impl Servers for Standbys<'_> {
             "SELECT pg_catalog.pg_is_in_recovery()
                AND pg_catalog.pg_last_wal_replay_lsn() OPERATOR(pg_catalog.>=) '{position}'"
         );
-        until(&*session, &question, "the standby has not replayed the primary's latest \
-            WAL in time").await
+        until(
+            &*session,
+            &question,
+            "the standby has not replayed the primary's latest \
+            WAL in time",
+        )
+        .await
     }
 }
 

@@ -206,8 +206,11 @@ pub(crate) async fn put_back(
     }
     let Err(why) = trial_start::setting(programs, dir, None, "port").await? else { return Ok(()) };
     let (kept, settings) = (kept.display(), "using the primary's settings instead");
-    tracing::error!(why, "PostgreSQL rejects this host's own settings; {settings}. The rejected \
-        files are in {kept}");
+    tracing::error!(
+        why,
+        "PostgreSQL rejects this host's own settings; {settings}. The rejected \
+        files are in {kept}"
+    );
     durable::write(&dir.join(AUTO), &theirs.1.unwrap_or_default(), owner)?;
     fit(dir, owner, &theirs.0.unwrap_or_default())
 }

@@ -463,8 +463,10 @@ impl Managed {
             if value.contains(['\n', '\r', '\0'])
                 || !key.chars().all(|c| c.is_ascii_alphanumeric() || "._".contains(c))
             {
-                return Err(DiskError::Setting(format!("the setting {key:?} has an invalid name, or \
-                    a line break or NUL in its value")));
+                return Err(DiskError::Setting(format!(
+                    "the setting {key:?} has an invalid name, or \
+                    a line break or NUL in its value"
+                )));
             }
             text += &setting(key, value);
         }

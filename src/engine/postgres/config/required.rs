@@ -29,8 +29,11 @@ const ALWAYS: [(&str, &str); 22] = [
     ("max_slot_wal_keep_size", "the service's declaration sets it, or else postgres.slot_keep_mib"),
     ("max_wal_senders", SENDERS),
     ("port", "postgres.port in the agent's config file sets it"),
-    ("restart_after_crash", "only the agent may restart a crashed primary, after checking that it \
-        still holds its lease"),
+    (
+        "restart_after_crash",
+        "only the agent may restart a crashed primary, after checking that it \
+        still holds its lease",
+    ),
     ("restore_command", "only postgres.restore_command in the agent's config file may set it"),
     ("ssl", TLS),
     ("ssl_cert_file", TLS),

@@ -133,8 +133,10 @@ pub(crate) async fn look(pg: &Postgres) -> Result<Review, DiskError> {
         && let Ok(Some(why)) =
             crate::postgres::config::libraries::fault_of_start(options, programs).await
     {
-        review.faults.push(format!("{why}; the next start will use the libraries of the last run \
-            instead of the configured list"));
+        review.faults.push(format!(
+            "{why}; the next start will use the libraries of the last run \
+            instead of the configured list"
+        ));
     }
     let verdict = hba_rules::judge(options, programs).await?;
     let is_on = |setting: Result<String, String>| setting.is_ok_and(|value| value == "on");

@@ -58,8 +58,14 @@ pub(crate) async fn has_taken_over(
     by: Instant,
 ) -> Result<bool, SqlError> {
     let sql = "SELECT obj_description(oid, 'pg_namespace') AS tag FROM pg_namespace WHERE nspname = 'regent'";
-    let rows = link.rows_again("check whether Regent has taken over the external \
-        primary", sql, by).await?;
+    let rows = link
+        .rows_again(
+            "check whether Regent has taken over the external \
+        primary",
+            sql,
+            by,
+        )
+        .await?;
     let tag = rows.first().map(|row| get::<Option<String>>(row, "tag")).transpose()?.flatten();
     Ok(tag.is_some_and(|tag| borrowed.tags.contains(&tag)))
 }

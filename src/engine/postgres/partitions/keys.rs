@@ -70,8 +70,14 @@ pub(super) fn unique(table: &Table, key: &Key, part: &str) -> Option<Finding> {
     }
     let (name, old, new) = (&table.it.name, &key.name, successor(table, &key.name));
     let finding = |advice| {
-        Finding::new("unique", format!("both sites could accept the same value of {old}, because \
-            each site checks uniqueness only against the rows that it has"), advice)
+        Finding::new(
+            "unique",
+            format!(
+                "both sites could accept the same value of {old}, because \
+            each site checks uniqueness only against the rows that it has"
+            ),
+            advice,
+        )
     };
     let is_number =
         || columns().any(|it| matches!(it.type_name.as_str(), "smallint" | "integer" | "bigint"));
@@ -79,7 +85,8 @@ pub(super) fn unique(table: &Table, key: &Key, part: &str) -> Option<Finding> {
     if key.is_primary && key.columns.len() == 1 && is_number() && !is_parents {
         return Some(finding(
             "give the key's column a sequence as the default, or list the table in \
-             --shared".to_owned(),
+             --shared"
+                .to_owned(),
         ));
     }
     let by_hand = || {
@@ -152,9 +159,11 @@ pub(super) fn foreign(
             )
         });
     }
-    let problem =
-        format!("the other site could delete the row of {} that foreign key {} refers \
-            to", it.parent, it.name);
+    let problem = format!(
+        "the other site could delete the row of {} that foreign key {} refers \
+            to",
+        it.parent, it.name
+    );
     let finding = Finding::new("foreign_key", problem, "");
     let advice = format!(
         "add {part} to both sides of the foreign key during planned downtime, or list {} in \

@@ -110,9 +110,11 @@ fn of_server(catalog: &Catalog) -> Vec<Finding> {
     let server = &catalog.server;
     let mut found = Vec::new();
     if server.version < LEAST_VERSION {
-        let problem =
-            format!("PostgreSQL {} loses its logical slots in a failover, which would break \
-                replication between the sites", server.version);
+        let problem = format!(
+            "PostgreSQL {} loses its logical slots in a failover, which would break \
+                replication between the sites",
+            server.version
+        );
         found.push(Finding::new(
             "version",
             problem,
@@ -217,9 +219,11 @@ fn replication(table: &Table) -> Vec<Finding> {
     let is_unfit =
         |it: &&Column| table.it.has_full_identity && (it.is_computed || it.lacks_equality);
     if let Some(column) = table.columns.iter().find(is_unfit) {
-        let problem =
-            format!("REPLICA IDENTITY FULL cannot find a row by the column {}, which is generated \
-                or has no equality operator", column.name);
+        let problem = format!(
+            "REPLICA IDENTITY FULL cannot find a row by the column {}, which is generated \
+                or has no equality operator",
+            column.name
+        );
         let statement = format!("ALTER TABLE {} REPLICA IDENTITY DEFAULT", table.it.name);
         found.push(match table.it.is_published {
             true => Finding::new(
@@ -259,8 +263,10 @@ fn replication(table: &Table) -> Vec<Finding> {
             found.push(Finding::new(
                 "trigger",
                 problem,
-                format!("rename the trigger so that it sorts before {GUARD}, Regent's check \
-                    (triggers fire in name order)"),
+                format!(
+                    "rename the trigger so that it sorts before {GUARD}, Regent's check \
+                    (triggers fire in name order)"
+                ),
             ));
         }
     }
@@ -307,8 +313,10 @@ fn sequence(table: &Table, column: &Column, server: &Server) -> Option<Finding> 
             return Some(Finding::new(
                 "sequence",
                 problem,
-                format!("the sequence must skip values so that the sites do not collide, but its \
-                    maximum is only {most}: {widen}"),
+                format!(
+                    "the sequence must skip values so that the sites do not collide, but its \
+                    maximum is only {most}: {widen}"
+                ),
             ));
         }
         Ordering::Equal => {

@@ -89,8 +89,10 @@ impl Session {
         let why =
             match get::<Vec<i32>>(&row, "values")?.into_iter().find(|value| !is_declared(value)) {
                 _ if (pair.as_str(), name.as_str()) != (order.pair.as_str(), me.as_str()) => {
-                    format!("the database was set up as site {name} of pair {pair}, which does not \
-                        match the declaration")
+                    format!(
+                        "the database was set up as site {name} of pair {pair}, which does not \
+                        match the declaration"
+                    )
                 }
                 Some(value) => {
                     format!("partition value {value} is not declared: apply the newest declaration")
@@ -215,8 +217,11 @@ impl Session {
             at.0.cast_signed()
         );
         let Some(row) = self.acknowledged("commit a heartbeat", &sql).await?.pop() else {
-            return Err(SiteError::Unfit("a row of regent.beat, Regent's table for heartbeats \
-                between the sites, is missing".to_owned()));
+            return Err(SiteError::Unfit(
+                "a row of regent.beat, Regent's table for heartbeats \
+                between the sites, is missing"
+                    .to_owned(),
+            ));
         };
         Ok(Pulse {
             beat: beat_in(&row, "boot", "at")?,

@@ -505,8 +505,11 @@ async fn add_with_rows(
         &source.row("SELECT bool_and(is_open) AS owns_all FROM regent.partition").await?,
         "owns_all",
     )? {
-        return unfit(format!("{} no longer accepts writes for all partitions, but one site must \
-            own them all while tables are added", source.name));
+        return unfit(format!(
+            "{} no longer accepts writes for all partitions, but one site must \
+            own them all while tables are added",
+            source.name
+        ));
     }
     source.guard(spec, new, false).await?;
     // An agent that finds no subscription asks for a refill.

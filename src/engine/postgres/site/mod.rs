@@ -112,8 +112,13 @@ impl Site {
         session.end_lane(lane).await?;
         let sql = "SELECT to_regclass('regent.site') IS NOT NULL AS is_there";
         if !get::<bool>(
-            &session.row("check whether the database is a site of an active-active \
-                pair", sql).await?,
+            &session
+                .row(
+                    "check whether the database is a site of an active-active \
+                pair",
+                    sql,
+                )
+                .await?,
             "is_there",
         )? {
             return Ok(None);
@@ -134,8 +139,17 @@ impl Site {
         let by = Instant::now() + WITHIN;
         let sql = "SELECT to_regrole('regent_link') IS NOT NULL AS is_there";
         let link = Link::open(&self.options, AGENT, For::Facts, by).await?;
-        get(&link.row("check whether the database is a site of an active-active \
-            pair", sql, by).await?, "is_there")
+        get(
+            &link
+                .row(
+                    "check whether the database is a site of an active-active \
+            pair",
+                    sql,
+                    by,
+                )
+                .await?,
+            "is_there",
+        )
     }
 
     /// Whether the server has the settings that a site needs.

@@ -217,7 +217,8 @@ impl Session {
         };
         if !self.partitions("is_lacking").await?.is_empty() {
             let why = "the site has lost rows of a partition that the other site handed over to \
-                it".to_owned();
+                it"
+            .to_owned();
             return Ok(Some(Fact::Broken { why, both: false }));
         }
         if had != slot {
@@ -274,9 +275,12 @@ impl Session {
             let shape = there.word(WITHIN, &sql).await?;
             let why =
                 shape::difference([(get(&own, "name")?, get(&own, "shape")?), (name, &shape)]);
-            found = why
-                .map(|why| format!("{why}: apply the same schema migration at both sites, and run \
-                    `regent partitions add`"));
+            found = why.map(|why| {
+                format!(
+                    "{why}: apply the same schema migration at both sites, and run \
+                    `regent partitions add`"
+                )
+            });
         } else if !view.is_empty() {
             let problems = there.word(WITHIN, &gates::problems("regent.outdated")).await?;
             found = (!problems.is_empty()).then(|| format!("in {name}, {problems}"));

@@ -211,8 +211,14 @@ impl Staging {
 
     async fn clean_end(&self) -> Result<Lsn, StageError> {
         let stop = self.live.clean_stop().await?;
-        Ok(stop.ok_or_else(|| refused("the primary did not shut down cleanly, so Regent cannot \
-            verify that the copy has all of its changes"))?.end)
+        Ok(stop
+            .ok_or_else(|| {
+                refused(
+                    "the primary did not shut down cleanly, so Regent cannot \
+            verify that the copy has all of its changes",
+                )
+            })?
+            .end)
     }
 
     /// The stop of the primary does not wait for a standby that lags, so the rest may have to come from

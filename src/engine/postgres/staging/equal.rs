@@ -155,8 +155,10 @@ pub(super) async fn in_the_pause(
     }
     comparison.busy_rows(busy).await;
     if !comparison.take_busy().is_empty() {
-        return Err(refused("rows are still changing although clients are blocked, so the upgraded \
-            copy cannot be compared with the primary"));
+        return Err(refused(
+            "rows are still changing although clients are blocked, so the upgraded \
+            copy cannot be compared with the primary",
+        ));
     }
     demand_equal(comparison.finish()).map(drop)
 }

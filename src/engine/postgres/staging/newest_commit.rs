@@ -53,8 +53,10 @@ impl NewestCommit {
         );
         let row = link.row("query the delayed standby", &sql, by).await?;
         if !get::<bool>(&row, "is_standby")? {
-            return Err(refused("the instance to restore from is the primary, not a delayed \
-                standby"));
+            return Err(refused(
+                "the instance to restore from is the primary, not a delayed \
+                standby",
+            ));
         }
         let checkpoint_ms = get::<i64>(&row, "checkpoint_ms")?.unsigned_abs();
         Ok(match get::<Option<i64>>(&row, "commit_ms")? {

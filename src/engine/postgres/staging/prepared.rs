@@ -89,8 +89,10 @@ impl Staging {
         );
         let clone = async {
             if self.differences.are_known {
-                return Err(refused("`regent verify` has found that instances differ, so this \
-                    standby's own data cannot be reused"));
+                return Err(refused(
+                    "`regent verify` has found that instances differ, so this \
+                    standby's own data cannot be reused",
+                ));
             }
             let link = self.live.monitor(by).await?;
             while !get(&link.row("wait for the standby's replay", &sql, by).await?, "is_near")? {

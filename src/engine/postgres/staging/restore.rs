@@ -110,8 +110,11 @@ impl Staging {
             let why = "the current data has a different system identifier or cannot be read";
             notes.push(format!("{why}, so its commits cannot be listed: all of it is moved aside"));
         } else if !is_other {
-            notes.push(format!("{} has no data, so later commits are unknown: those after the \
-                target time cannot be listed", self.me));
+            notes.push(format!(
+                "{} has no data, so later commits are unknown: those after the \
+                target time cannot be listed",
+                self.me
+            ));
         }
         self.staged = Some((copy, server));
         Ok(notes)

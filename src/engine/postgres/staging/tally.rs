@@ -302,6 +302,7 @@ impl Tally {
     /// A summary for people; each line begins with `title`.
     pub fn summary(&self, title: &str) -> Vec<String> {
         let mut lines = vec![match &self.times {
+            Some((time, _)) if self.count == 1 => format!("1 transaction, at {time}"),
             Some((first, last)) => format!("{} transactions, from {first} to {last}", self.count),
             None if self.is_whole => "no transactions".to_owned(),
             None => "not known".to_owned(),
@@ -316,7 +317,8 @@ impl Tally {
         lines.extend((more > 0).then(|| format!("{more} more tables")));
         lines.extend(self.is_partial.then(|| {
             "this list is incomplete: a transaction started before the WAL that was read, so its \
-             earlier changes are not counted".to_owned()
+             earlier changes are not counted"
+                .to_owned()
         }));
         lines.extend(self.unread().map(|why| format!("this list is incomplete: {why}")));
         lines.into_iter().map(|line| format!("{title}: {line}")).collect()
@@ -445,7 +447,7 @@ mod tests {
         }
         let time = "2027-01-01T10:00:00.3Z";
         let wanted = [
-            format!("lost: 1 transactions, from {time} to {time}"),
+            format!("lost: 1 transaction, at {time}"),
             format!("lost: shop.public.t: truncated or replaced at {time}"),
             format!("lost: database shop: dropped at {time}"),
             "lost: shop.public.t: 6 inserted, 0 updated, 1 deleted".to_owned(),

@@ -145,8 +145,12 @@ impl Staging {
                 equal::in_the_pause(primary, &server.psql, busy)
             )
         };
-        let late = |_| refused(format!("comparing the catalogs of the primary and the upgraded \
-            copy did not finish within {COMPARE:?}"));
+        let late = |_| {
+            refused(format!(
+                "comparing the catalogs of the primary and the upgraded \
+            copy did not finish within {COMPARE:?}"
+            ))
+        };
         timeout(COMPARE, compare).await.map_err(late)??;
         let took = begun.elapsed().as_secs_f64();
         self.notes = vec![format!(

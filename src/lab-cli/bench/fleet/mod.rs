@@ -123,9 +123,10 @@ impl Fleet<'_> {
         // A connection that is replaced stays open for a moment.
         let limit = regent_rpc::files::raise_limit(2 * files as u64);
         if limit < files {
-            let why =
-                format!("{services} services need {files} open files, and `ulimit -Hn` is {limit}: \
-                    raise that limit, or use fewer services");
+            let why = format!(
+                "{services} services need {files} open files, and `ulimit -Hn` is {limit}: \
+                    raise that limit, or use fewer services"
+            );
             return Err(CliError::unreachable(
                 "cannot run the benchmark with these simulated services",
             )

@@ -109,7 +109,8 @@ impl<'a> Flips<'a> {
         let (Some(closed), Some(opened)) = (applied.closed, applied.opened) else {
             return Ok(Err(
                 "no coordinator logged that the write route was closed and reopened, so the route \
-                 change cannot be timed".to_owned()
+                 change cannot be timed"
+                    .to_owned(),
             ));
         };
         let Some(moved) = moved else {

@@ -311,9 +311,10 @@ async fn follow(
     }
     show::print(context, service, &now);
     if now.state() != CutoverState::Done {
-        let error =
-            CliError::refused(format!("cutover {id} was aborted, and {service} has kept its data: \
-                the restore, upgrade or rollback did not take effect"));
+        let error = CliError::refused(format!(
+            "cutover {id} was aborted, and {service} has kept its data: \
+                the restore, upgrade or rollback did not take effect"
+        ));
         // The text above has the reasons already. A program that reads only the error needs them there.
         let reasons = now.given_up.iter().filter(|_| context.out.is_json());
         let hint = remedy::after_abort(cluster, service).await;

@@ -22,8 +22,11 @@ fn hint(health: &ServiceHealth) -> String {
     if remedies.is_empty() {
         return "fix the cause, and run the command again".to_owned();
     }
-    format!("every instance must take part, but an agent is not reporting. {} Then run the command \
-        again", remedies.join(" "))
+    format!(
+        "every instance must take part, but an agent is not reporting. {} Then run the command \
+        again",
+        remedies.join(" ")
+    )
 }
 
 fn remedy(health: &ServiceHealth, silent: &Instance) -> String {

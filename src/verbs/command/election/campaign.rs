@@ -316,18 +316,20 @@ fn lost(args: &Args, session: &Session) -> CliError {
         Some(VoidReason::SessionGone) => "the session has expired or was closed",
         Some(VoidReason::NonceStale) => "another process of this client has taken over the session",
         Some(VoidReason::ClockChanged) => "this machine was rebooted, restored or cloned",
-        Some(VoidReason::IncarnationChanged) => "the coordinators were restored or recovered (from \
-            a backup, or after losing their majority)",
+        Some(VoidReason::IncarnationChanged) => {
+            "the coordinators were restored or recovered (from \
+            a backup, or after losing their majority)"
+        }
         Some(VoidReason::ClockDiffers) => {
             "the clock of this machine drifts relative to the coordinators' clocks"
         }
         Some(VoidReason::Closed) => "this client has closed the session",
         None => "the coordinators did not acknowledge a renewal in time, or revoked the lease",
     };
-    CliError::refused(format!("the lease of {:?} was lost", args.election))
-        .because(why)
-        .hint("see `regent status`; with a longer --ttl, the lease survives longer outages of the \
-            coordinators")
+    CliError::refused(format!("the lease of {:?} was lost", args.election)).because(why).hint(
+        "see `regent status`; with a longer --ttl, the lease survives longer outages of the \
+            coordinators",
+    )
 }
 
 fn from_lease(what: &str, error: LeaseError) -> CliError {

@@ -90,8 +90,11 @@ fn why_needed(area: &Area, Answers { spec, role, .. }: &Answers) -> Option<Strin
         spec.instances.iter().any(|one| one.name.as_str() == name && area.holds(&one.locality))
     };
     if is_there(&role.holder) {
-        return Some(format!("service {name}: its primary {} is still in this area, which is being \
-            evacuated", role.holder));
+        return Some(format!(
+            "service {name}: its primary {} is still in this area, which is being \
+            evacuated",
+            role.holder
+        ));
     }
     let v1::SyncSet { members, k, .. } = role.set.as_ref()?;
     let is_short = members.iter().filter(|member| !is_there(member)).count() < *k as usize;

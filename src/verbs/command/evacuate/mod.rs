@@ -216,8 +216,10 @@ fn empty_plan(kind: MoveKind, area: &Area) -> String {
              evacuation; `regent moves list` shows it"
         ),
         MoveKind::Planned | MoveKind::Forced => {
-            format!("no further service has to leave {area}; an earlier run of this command may \
-                already have moved services out")
+            format!(
+                "no further service has to leave {area}; an earlier run of this command may \
+                already have moved services out"
+            )
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Pairs and their approval requests, for operators and for programs.
 
+use regent_cli_base::page::count;
 use regent_rpc::convert::words::Phase;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
@@ -62,22 +63,25 @@ pub fn takeover_text(pair: &v1::Pair) -> Option<String> {
             format!("approval request {id} is open: see `regent approvals show {service}`")
         }
         (Phase::Fence, _) => {
-            format!("{from} is declared lost; {wanted} waits for proof that it has stopped, before \
-                taking over its partitions: {out}")
+            format!(
+                "{from} is declared lost; {wanted} waits for proof that it has stopped, before \
+                taking over its partitions: {out}"
+            )
         }
         (Phase::Pledge, _) => {
-            format!("{from} is declared lost; {wanted} is stopping the replication from it, before \
-                taking over its partitions")
+            format!(
+                "{from} is declared lost; {wanted} is stopping the replication from it, before \
+                taking over its partitions"
+            )
         }
         (Phase::Return, _) => format!(
             "{from} is declared lost. When it returns, it exports its lost transactions (those \
              that the other site never received), and reloads its data from the other site"
         ),
         (_, Some(v1::LostTransactions { transaction_count, row_count, file, site, takeover })) => {
-            format!(
-                "{site} lost {transaction_count} transactions with {row_count} rows in \
-                 takeover {takeover}: {file}"
-            )
+            let transactions = count(*transaction_count, "transaction");
+            let rows = count(*row_count, "row");
+            format!("{site} lost {transactions} with {rows} in takeover {takeover}: {file}")
         }
         _ => return None,
     })

@@ -20,11 +20,14 @@ pub fn proofs(row: &v1::Operation, impact: &Impact<'_>) -> Option<Section> {
             ("No second primary", words::out(row)),
             ("No lost write", words::complete(row)),
         ]),
-        (false, true) => Block::text("This operation promoted no instance, so it needed no safety \
-            proofs."),
+        (false, true) => Block::text(
+            "This operation promoted no instance, so it needed no safety \
+            proofs.",
+        ),
         (false, false) => Block::Notice(
             "No instance is promoted yet, so the safety proofs and the data loss are not yet \
-             known.".to_owned(),
+             known."
+                .to_owned(),
         ),
     };
     is_role_change(row).then(|| Section::new("Safety proofs", [rule, found]))

@@ -106,8 +106,10 @@ pub fn out(row: &v1::Operation) -> String {
         (P::Stopped, format!("The agent of {old} confirmed that its server had stopped.")),
         (
             P::Lapsed,
-            format!("The lease of {old} expired, and its fencer kills the server before the \
-                lease expires."),
+            format!(
+                "The lease of {old} expired, and its fencer kills the server before the \
+                lease expires."
+            ),
         ),
         (
             P::NeverActed,
@@ -145,8 +147,13 @@ pub fn complete(row: &v1::Operation) -> String {
         (P::First, "The service had no earlier writes.".to_owned()),
         (P::NoData, "The service has no data.".to_owned()),
         (P::HoldsResign, format!("{new} received all writes of {old}, up to its shutdown.")),
-        (P::LastHolder, format!("{new} was the last primary itself, and has its own data, so it \
-            has the writes that it acknowledged.")),
+        (
+            P::LastHolder,
+            format!(
+                "{new} was the last primary itself, and has its own data, so it \
+            has the writes that it acknowledged."
+            ),
+        ),
         (
             P::Recruits,
             format!(

@@ -165,12 +165,12 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let answer = resolve(&cluster, &args.service, None).await?;
     let v1::Routes { instances, partition, .. } = answer.routes.unwrap_or_default();
     if !partition.is_empty() && args.format.dialect().is_some() && !args.reads {
-        return Err(CliError::refused("a connection string cannot follow a partition's owner when \
-            the partition moves to the other site")
-            .because(
-                "a client library only checks whether a server accepts writes, and both sites do",
-            )
-            .hint("use a load balancer, or export the string for the partition's home site"));
+        return Err(CliError::refused(
+            "a connection string cannot follow a partition's owner when \
+            the partition moves to the other site",
+        )
+        .because("a client library only checks whether a server accepts writes, and both sites do")
+        .hint("use a load balancer, or export the string for the partition's home site"));
     }
     let round_trip = match args.round_trip_ms {
         Some(ms) => RoundTrip(ms),

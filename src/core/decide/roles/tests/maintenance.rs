@@ -103,7 +103,7 @@ fn under_a_strict_policy_detached_standbys_do_not_fence_a_paused_primary() {
     bench.open_fence(FenceKind::Failover { verdict: "by hand".into(), to: None });
     bench.run(60_000);
     assert_eq!(bench.holder(), "a");
-    assert!(bench.asked().question.to_string().contains("its fencer has no deadline"));
+    assert!(bench.asked().question.to_string().contains("(fencer) has no deadline"));
 }
 
 #[test]

@@ -68,7 +68,7 @@ fn the_receipt_of_a_standby_that_is_no_witness_proves_nothing() {
     };
     let refused = refusal(bench.apply_as(&Principal::cluster(), Command::Role(service(), lapse)));
     assert!(
-        bench.holder() == "a" && refused.contains("since a witness standby confirmed"),
+        bench.holder() == "a" && refused.contains("since the detachment of a standby"),
         "{refused}"
     );
 }

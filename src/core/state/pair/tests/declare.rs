@@ -62,7 +62,7 @@ fn a_pair_takes_no_name_of_a_service_and_a_service_none_of_a_pair() {
         refused(bench.declare(shop()), "a service already has this name");
         refused(
             Bench::surveying().put(service(taken)),
-            "a pair, or one of its partitions, already has this name",
+            "pair, or one of its partitions, already has this name",
         );
     }
 }
