@@ -26,13 +26,13 @@ fn row(table: &str, code: Code) -> String {
 
 #[test]
 fn the_manual_lists_each_code_with_its_severity_and_its_alert() {
-    let page = std::fs::read_to_string(PAGE).unwrap();
-    let (before, rest) = page.split_once(BEGIN).unwrap();
-    let (table, after) = rest.split_once(END).unwrap();
+    let page = std::fs::read_to_string(PAGE).expect("the page is readable");
+    let (before, rest) = page.split_once(BEGIN).expect("the table has its first mark");
+    let (table, after) = rest.split_once(END).expect("the table has its last mark");
     let rows: String = Code::all().map(|code| row(table, code)).collect();
     let generated = format!("{before}{BEGIN}\n{HEADER}{rows}\n{END}{after}");
     if std::env::var_os("UPDATE").is_some() {
-        std::fs::write(PAGE, generated).unwrap();
+        std::fs::write(PAGE, generated).expect("the page is writable");
     } else {
         assert!(generated == page, "the table of docs/problems.md is outdated; run `make fix`");
     }
