@@ -256,7 +256,11 @@ fn one_that_leads_on_a_confirmed_grant_is_left_to_its_ttl_until_it_resigns() {
     granted(&leader.campaign(300, "b", session));
     let decision = leader.decide(2_400);
     assert_eq!(decision.commands, []);
-    assert!(decision.report[0].text.contains("waiting for its TTL"), "{:?}", decision.report);
+    assert!(
+        decision.report[0].text.contains("waiting for the session's TTL"),
+        "{:?}",
+        decision.report
+    );
     leader.run(
         2_500,
         &Command::Election(

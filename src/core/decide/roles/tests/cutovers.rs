@@ -193,7 +193,7 @@ fn a_standby_leads_the_new_data_when_the_builder_is_lost_in_the_swap() {
 #[test]
 fn a_role_change_ends_an_upgrade_and_no_restore() {
     for (goal, why) in
-        [(UPGRADE, "a is no longer the primary, or is being replaced"), (restore(), "")]
+        [(UPGRADE, "so the upgraded copy would miss the new primary's commits"), (restore(), "")]
     {
         let mut bench = Bench::at_stage(goal, Stage::Copy);
         bench.switchover(Some("b"));
