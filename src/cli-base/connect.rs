@@ -375,7 +375,7 @@ pub fn from_status(what: &str, endpoint: &str, status: &Status) -> CliError {
         }
         Code::NotFound => CliError::refused(what).because(message),
         Code::Aborted | Code::AlreadyExists => CliError::refused(what).because(message).hint(
-            "the object of this request was changed in the meantime: check its current state \
+            "someone else may have created or changed it in the meantime: check its current state \
                 before you retry",
         ),
         Code::FailedPrecondition | Code::ResourceExhausted | Code::OutOfRange => {

@@ -88,10 +88,10 @@ pub struct RecoverReport {
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
     /// Certificates.
-    #[error("configuration")]
+    #[error("cannot use the coordinator's configuration")]
     Config(#[from] RunError),
     /// The data directory is in use or not this node's.
-    #[error("data directory")]
+    #[error("cannot use the data directory")]
     Identity(#[from] IdentityError),
     /// There is nothing to recover.
     #[error("{dir} contains no cluster data", dir = .0.display())]
@@ -120,7 +120,7 @@ pub enum RecoverError {
     )]
     Reachable(Vec<NodeId>),
     /// The log could not be read or written.
-    #[error("the log")]
+    #[error("cannot read or write the Raft log")]
     Log(#[from] StartError),
     /// A directory could not be moved.
     #[error("cannot move {path}", path = .path.display())]

@@ -152,10 +152,10 @@ pub enum RestoreError {
     )]
     NotEmpty(PathBuf),
     /// The directory could not be locked.
-    #[error("data directory")]
+    #[error("cannot use the data directory")]
     Identity(#[from] IdentityError),
     /// Identity, snapshot or log could not be written.
-    #[error("writing the restored state failed; empty the data directory and restore again")]
+    #[error("writing the restored state failed")]
     Write(#[from] FoundError),
 }
 

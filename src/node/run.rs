@@ -72,7 +72,7 @@ pub enum RunError {
     #[error("configuration: {0}")]
     Config(#[from] ConfigError),
     /// Certificates.
-    #[error("certificates")]
+    #[error("cannot load the certificates")]
     Tls(#[from] TlsError),
     /// The certificate is not this node's.
     #[error(
@@ -88,7 +88,7 @@ pub enum RunError {
         trust: String,
     },
     /// The data directory.
-    #[error("data directory")]
+    #[error("cannot use the data directory")]
     Identity(#[from] IdentityError),
     /// A port.
     #[error("cannot listen on {address}")]

@@ -68,10 +68,10 @@ pub struct NewLife {
 #[derive(Debug, thiserror::Error)]
 pub enum FoundError {
     /// The identity could not be written.
-    #[error("identity")]
+    #[error("cannot write the coordinator's identity file")]
     Identity(#[from] IdentityError),
     /// Snapshot or log could not be written.
-    #[error("log and snapshot")]
+    #[error("cannot write the Raft log and its snapshot")]
     Begin(#[from] StartError),
 }
 

@@ -225,7 +225,7 @@ fn a_grant_without_a_higher_epoch_is_rolled_back() {
         Ok(Reply::Done { revision: draft.revision })
     });
     assert!(
-        why.starts_with("an internal consistency check failed: S3: a grant without a higher epoch"),
+        why.starts_with("an internal consistency check failed: a lease was granted, but the epoch"),
         "{why}"
     );
 }
@@ -238,7 +238,7 @@ fn a_holder_without_a_session_is_rolled_back() {
         Ok(Reply::Done { revision: draft.revision })
     });
     assert!(
-        why.starts_with("an internal consistency check failed: a place outlived its session"),
+        why.starts_with("an internal consistency check failed: a candidacy in an election remains"),
         "{why}"
     );
 }
@@ -253,7 +253,7 @@ fn an_epoch_that_goes_back_is_rolled_back() {
         Ok(Reply::Done { revision: draft.revision })
     });
     assert!(
-        why.starts_with("an internal consistency check failed: S3: an election's epoch went back"),
+        why.starts_with("an internal consistency check failed: an election's epoch decreased"),
         "{why}"
     );
 }

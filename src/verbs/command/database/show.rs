@@ -76,11 +76,20 @@ pub(super) fn print(context: &Context, service: &str, it: &v1::Cutover) {
         lines.push(format!("stages: {}", stages.iter().map(took).collect::<Vec<_>>().join(", ")));
         lines.extend(it.notes.iter().map(|note| format!("  {note}")));
         lines.extend(it.approvers.iter().map(|name| format!("approved by {name}")));
-        lines.extend(it.given_up.iter().map(|why| format!("aborted: {why}")));
+        lines.extend(it.given_up.iter().map(|why| abort_line(why)));
         lines.extend(
             (it.state() == CutoverState::Open || !it.due.is_empty()).then(|| headline(service, it)),
         );
         lines.join("\n")
     };
     context.out.value(value, page);
+}
+
+/// The reason for an abort starts with who aborted. The coordinators' own identity means nothing to a
+/// reader, so the line says that the abort was automatic.
+fn abort_line(why: &str) -> String {
+    match why.strip_prefix("node/cluster: ") {
+        Some(cause) => format!("aborted: Regent stopped the operation automatically: {cause}"),
+        None => format!("aborted: {why}"),
+    }
 }
