@@ -4,10 +4,12 @@
 //! The URI says `http://` because TLS is done in the connector ([`Tls::dial`]); tonic refuses
 //! `https://` when its own TLS is compiled out.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
+use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::limits::{CONNECT_TIMEOUT, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
@@ -86,7 +88,6 @@ pub(crate) fn connect_with(
     let bad = || BadAddress { address: address.to_owned() };
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|_| bad())?
-        .connect_timeout(options.connect_timeout)
         .http2_keep_alive_interval(options.keepalive_interval)
         .keep_alive_timeout(options.keepalive_timeout)
         .keep_alive_while_idle(true)
@@ -97,7 +98,18 @@ pub(crate) fn connect_with(
     let address: Arc<str> = Arc::from(address);
     let dial = move |_: http::Uri| {
         let (tls, expect, address) = (Arc::clone(&tls), expect.clone(), Arc::clone(&address));
-        async move { tls.dial_with(&address, &expect, patience).await.map(TokioIo::new) }
+        // Tonic's own timeout is not reported as a failure to connect. A caller could then not tell that
+        // its request was never sent, and would not try another coordinator.
+        async move {
+            let limit = options.connect_timeout;
+            match timeout(limit, tls.dial_with(&address, &expect, patience)).await {
+                Ok(connection) => connection.map(TokioIo::new),
+                Err(_) => {
+                    let why = format!("could not connect within {} ms", limit.as_millis());
+                    Err(io::Error::new(io::ErrorKind::TimedOut, why))
+                }
+            }
+        }
     };
     Ok(endpoint.connect_with_connector_lazy(tower::service_fn(dial)))
 }

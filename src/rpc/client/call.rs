@@ -368,6 +368,18 @@ mod tests {
         assert!(error.attempts > 1, "{error:?}");
     }
 
+    #[tokio::test]
+    async fn a_change_of_members_goes_past_a_host_that_does_not_answer() {
+        // Nobody accepts these connections, so the handshake times out, as with a host that is off.
+        let silent = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+        let endpoints = silent.each_ref().map(|port| port.local_addr().unwrap().to_string());
+        let tls = Pki::new().tls(Role::Client, "app");
+        let client = Client::new(&endpoints, tls, ClientOptions::default()).expect("a client");
+        let client = client.with_timeout(Duration::from_secs(4));
+        let error = client.promote_member(NodeId(7)).await.expect_err("no node answers");
+        assert!(error.attempts > 1, "{error:?}");
+    }
+
     /// A write of which each attempt fails as `answer` says for its number, on a clock that does not
     /// run while the test does.
     async fn fails(answer: impl Fn(u32) -> Status + Sync) -> CallError {
