@@ -77,6 +77,7 @@ impl World {
             4 | 5 => policy.placement.hold_limit_ms = 0,
             6 => self.freeze_until(FOREVER),
             7 => self.set_pause(true),
+            8 => policy.detection.silent_host_ms = policy.ttl_ms,
             _ => {}
         }
         self.person(&Command::Spec(SpecCommand::Put { spec, expect: Expect::Any, settings: None }));

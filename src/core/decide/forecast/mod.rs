@@ -256,6 +256,12 @@ impl<'f> Forecaster<'f> {
         // The plan counts from the moment in which the leader notices the failure.
         let unnoticed_ms = if played.is_up(primary) { 0 } else { SILENT_AFTER.as_ms() }
             + if self.coordinators.loses_leader { ELECTION_MS } else { 0 };
+        // A policy can give a silent host longer than that. Its lease runs out meanwhile.
+        let is_silent = !played.is_up(primary) && role.fence.is_none() && self.request.is_none();
+        let idle_until_ms = match is_silent {
+            true => policy.detection.silent_host_ms.saturating_sub(SILENT_AFTER.as_ms()),
+            false => 0,
+        };
         while ms < end_ms {
             let wall = WallMs(self.live.wall.0 + ms);
             let request = self.request.take();
@@ -293,6 +299,7 @@ impl<'f> Forecaster<'f> {
                     end_ms = end_ms.max(until_ms + PATIENCE_MS);
                     until_ms
                 }
+                None if ms < idle_until_ms => idle_until_ms,
                 None if self.decide(&mut leader, played, ms, &mut forecast.plan) => ms + TICK_MS,
                 None => ms + TICK_MS.max(ms / 16),
             };

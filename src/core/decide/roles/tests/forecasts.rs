@@ -272,3 +272,17 @@ fn a_standby_that_reports_no_position_is_judged_by_the_stream_of_the_primary() {
     bench.says("c", |seen| seen.position = None);
     assert!(may_reboot(&bench, "h1", "n1 n2 n3")[0].starts_with("waits"));
 }
+
+#[test]
+fn the_pause_includes_the_time_that_the_policy_gives_a_silent_host() {
+    let pause_ms = |mode, silent_host_ms| {
+        let mut declared = spec(mode);
+        declared.policy.detection.silent_host_ms = silent_host_ms;
+        let mut bench = Bench::established(declared);
+        settle(&mut bench);
+        forecast(&bench, Event::Kill(name("a"))).pause_ms.unwrap()
+    };
+    assert_eq!(pause_ms(Mode::Quorum, 2_600), pause_ms(Mode::Quorum, 600) + 2_000);
+    // The lease expires while the leader waits, so the two times do not add up.
+    assert!(pause_ms(Mode::Lease, 2_600) < pause_ms(Mode::Lease, 600) + 500);
+}
