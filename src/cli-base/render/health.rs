@@ -136,7 +136,10 @@ fn instances<const N: usize>(it: &ServiceHealth, headings: [&'static str; N]) ->
 pub fn next_failover(it: &NextFailover) -> String {
     let what = it.what.as_ref().map_or("", |it| &it.text);
     match it.checked_ms {
-        Some(ms) => format!("{what} Checked {} ago.", span(ms.next_multiple_of(1_000).max(1_000))),
+        Some(ms) => {
+            let age = span(ms.next_multiple_of(1_000).max(1_000));
+            format!("{what} The standbys' readiness was tested {age} ago.")
+        }
         None if it.candidates.is_empty() => what.to_owned(),
         None => {
             format!("{what} Some standbys have not yet tested their login to the other instances.")

@@ -251,7 +251,7 @@ pub fn plain_answers(asked: &v1::Approval) -> Option<[&'static str; 3]> {
             "the service waits for its old primary",
         ],
         Some("ask_before_failover") => [
-            "the failover runs, within loss_bound",
+            "the failover runs, within the policy's loss limit",
             "the service waits for its old primary",
             "the request stays open until the primary is back",
         ],
@@ -261,7 +261,7 @@ pub fn plain_answers(asked: &v1::Approval) -> Option<[&'static str; 3]> {
             "the primary keeps running; the request ends if it recovers",
         ],
         _ if is_frozen => [
-            "the failover runs despite the freeze, within loss_bound",
+            "the failover runs despite the freeze, within the policy's loss limit",
             "the service waits for its old primary, even after the freeze",
             "the failover runs when the freeze ends",
         ],

@@ -450,7 +450,9 @@ async fn init(context: &Context, args: InitArgs) -> Outcome {
             .map(|one| format!("fix this before you start the agent: {one}\n"))
             .collect();
         let run = format!("`regent agent --config {}`", args.config.display());
-        format!("{wrong}created {dir}, closed to clients; start it with {run}")
+        format!(
+            "{wrong}created {dir}, closed to clients; start its agent, through systemd or with {run}"
+        )
     };
     context.out.value(|| json!({ "data_dir": dir, "to_correct": wrong }), text);
     Ok(())

@@ -118,7 +118,7 @@ async fn a_standby_that_could_not_follow_is_named_before_the_failover_and_is_no_
         let status = || String::from_utf8(rig.cluster.verb(&["status", SERVICE]).stdout).unwrap();
         until(words, async || status().contains(words)).await;
     };
-    says("takes over and loses nothing. Checked").await;
+    says("takes over and loses nothing. The standbys").await;
 
     let passfile = rig.instances()[unfit].passfile();
     let passwords = std::fs::read_to_string(&passfile).unwrap();
@@ -130,7 +130,7 @@ async fn a_standby_that_could_not_follow_is_named_before_the_failover_and_is_no_
             rig.cluster.json(&["simulate", SERVICE, "--host-down", rig.name(primary).as_str()]);
         assert!(played.to_string().contains("cannot log in to the other instances"), "{played}");
         std::fs::write(&passfile, &passwords).unwrap();
-        says("takes over and loses nothing. Checked").await;
+        says("takes over and loses nothing. The standbys").await;
     }
 
     let list = |at: usize| rig.instances()[at].data_dir().join("admins");

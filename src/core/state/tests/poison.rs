@@ -282,7 +282,7 @@ fn a_partition_that_nobody_declared_is_rolled_back() {
     });
     assert!(
         why.starts_with(
-            "an internal consistency check failed: the partitions are not those declared"
+            "an internal consistency check failed: the recorded partitions do not match"
         ),
         "{why}"
     );

@@ -58,9 +58,12 @@ impl Secure {
     pub(crate) fn trusting(ca: &Path) -> Result<Self, DiskError> {
         let bad = |what: &str| DiskError::Unreadable { what: what.to_owned(), path: ca.to_owned() };
         let mut roots = RootCertStore::empty();
-        let certificates =
-            CertificateDer::pem_file_iter(ca).map_err(|_| bad("a CA certificate"))?;
-        for certificate in certificates {
+        let pem = std::fs::read(ca).map_err(|source| DiskError::Io {
+            what: "read the CA certificates in",
+            path: ca.to_owned(),
+            source,
+        })?;
+        for certificate in CertificateDer::pem_slice_iter(&pem) {
             let certificate = certificate.map_err(|_| bad("a CA certificate"))?;
             roots.add(certificate).map_err(|_| bad("a CA certificate"))?;
         }

@@ -104,7 +104,7 @@ impl Kernel {
             let lacks = lacks.join(", nor ");
             format!(
                 "this kernel cannot prevent the restored copy {lacks}: only PostgreSQL settings \
-                 and path checks isolate it"
+                 and path checks isolate it. This is a notice, and does not stop the operation"
             )
         })
     }

@@ -323,8 +323,8 @@ async fn follow(
     if show::has_swapped(&now) {
         super::wait::for_primary(context, cluster, service, OPENS_WITHIN).await?;
         context.out.note(&format!(
-            "{service} accepts writes. If it archives WAL, check its restorable time range in \
-             `regent status`"
+            "{service} accepts writes. If it archives WAL, `regent status` shows its restorable time \
+             range shortly"
         ));
     }
     Ok(())
