@@ -41,6 +41,7 @@ pages! {
     the_guide_to_doctor_works: "docs/doctor.md",
     the_guide_to_drills_works: "docs/drills.md",
     the_guide_to_regions_works: "docs/regions.md",
+    the_guide_to_reports_works: "docs/reports.md",
     the_guide_to_routing_works: "docs/routing.md",
     the_guide_to_verification_works: "docs/verify.md",
     the_installation_guide_shows_the_output_of_deploy: "docs/install.md",
