@@ -25,7 +25,7 @@ pub use self::outcome::{Fate, Forecast};
 use self::played::{LONGEST_REPLAY_MS, Played};
 pub use self::stop::{StopVerdict, may_shut_down};
 use super::health::Health;
-use super::roles::{NO_FAILOVER, Rehearsal, View};
+use super::roles::{FACTS_AFTER, NO_FAILOVER, Rehearsal, View};
 use super::voters::Voter;
 use crate::agent::calm::SILENT_AFTER;
 use crate::authz::Principal;
@@ -48,8 +48,11 @@ const TICK_MS: u64 = 100;
 const MAX_LINES: usize = 24;
 /// The usual time from a grant until the first commit. The forecast has no measurement of it.
 const PROMOTION_MS: u64 = 500;
-/// The usual time in which the coordinators elect a leader, and that leader hears all agents.
+/// The usual time in which coordinators on a LAN elect a leader, and that leader hears all agents.
 const ELECTION_MS: u64 = 2_000;
+/// A standby without power closes no connection, so the primary notices its loss this much later than that of
+/// a standby that was stopped. It waits for `wal_sender_timeout`.
+const SILENT_STANDBY_MS: u64 = 1_500;
 
 /// Forecasts for the services of one cluster.
 pub struct Forecaster<'f> {
@@ -237,10 +240,26 @@ impl<'f> Forecaster<'f> {
             }
         };
         // Standbys replay while the role changes, so the two waits overlap.
-        let pause_ms = vacancy_ms.map_or(longest.ms, |ms| ms.max(longest.ms) + PROMOTION_MS);
+        let loses_power =
+            self.events.iter().any(|it| matches!(it, Event::HostDown(_) | Event::Down(_)));
+        let pause_ms = match vacancy_ms {
+            Some(ms) => ms.max(longest.ms) + PROMOTION_MS,
+            // Commits wait until a leader has noticed the loss of their standby, and has replaced it.
+            None if loses_power && longest.ms > 0 => {
+                longest.ms + SILENT_STANDBY_MS + self.election_ms()
+            }
+            None => longest.ms,
+        };
         forecast.replay = longest.replay;
         (forecast.pause_ms, forecast.degrades) = (Some(pause_ms), longest.degrades);
         forecast.awaited = lacks_copy.unwrap_or_default();
+    }
+
+    /// How long the events leave the coordinators without a leader that can decide.
+    fn election_ms(&self) -> u64 {
+        let timing = self.live.state.cluster().timing;
+        let longest_ms = timing.elect_ms() + timing.dial_ms + FACTS_AFTER.as_ms();
+        if self.coordinators.loses_leader { longest_ms.max(ELECTION_MS) } else { 0 }
     }
 
     /// Runs the leader until the role is settled. Returns how long the service has no primary meanwhile.
@@ -248,14 +267,15 @@ impl<'f> Forecaster<'f> {
         let Health { spec, role, primary, .. } = played.health;
         let (name, policy) = (&spec.name, &spec.policy);
         let mut end_ms = PATIENCE_MS
+            + self.hook_ms.unwrap_or(0)
             + policy.restart_grace_ms
             + 3 * policy.ttl_ms
             + 2 * policy.placement.hold_limit_ms
             + played.slowest_replay(LONGEST_REPLAY_MS - 1).map_or(0, |(_, ms)| ms);
         let (mut leader, mut ms, mut stopped_ms) = (Rehearsal::new(self.hook_ms), 0, None);
         // The plan counts from the moment in which the leader notices the failure.
-        let unnoticed_ms = if played.is_up(primary) { 0 } else { SILENT_AFTER.as_ms() }
-            + if self.coordinators.loses_leader { ELECTION_MS } else { 0 };
+        let unnoticed_ms =
+            if played.is_up(primary) { 0 } else { SILENT_AFTER.as_ms() } + self.election_ms();
         // A policy can give a silent host longer than that. Its lease runs out meanwhile.
         let is_silent = !played.is_up(primary) && role.fence.is_none() && self.request.is_none();
         let idle_until_ms = match is_silent {

@@ -53,6 +53,8 @@ pub(super) struct Played<'p> {
     replays_ms: BTreeMap<InstanceName, u64>,
     /// The primary runs, though its agent is not heard.
     runs_unheard: bool,
+    /// When the fence hook was first seen running.
+    hook_began_ms: Option<u64>,
 }
 
 impl<'p> Played<'p> {
@@ -66,8 +68,14 @@ impl<'p> Played<'p> {
             (ms >= CURRENT_WITHIN_MS).then(|| (one.name.clone(), ms))
         };
         let replays_ms = spec.instances.iter().filter_map(replay).collect();
-        let mut played =
-            Self { health, events, heard: BTreeMap::new(), replays_ms, runs_unheard: false };
+        let mut played = Self {
+            health,
+            events,
+            heard: BTreeMap::new(),
+            replays_ms,
+            runs_unheard: false,
+            hook_began_ms: None,
+        };
         for one in &spec.instances {
             let is_primary = one.name == *primary;
             let dies = events.iter().filter(|event| event.hits(one)).any(|event| match event {
@@ -358,6 +366,8 @@ impl<'p> Played<'p> {
             .get(service)
             .and_then(|row| row.call.as_ref())
             .filter(|call| call.end.is_none())
+            // Nothing tells how long the hook takes, so it succeeds at the last moment.
+            && ms >= *self.hook_began_ms.get_or_insert(ms) + call.timeout_ms
         {
             own.push(Command::Role(
                 service.clone(),

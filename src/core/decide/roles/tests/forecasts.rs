@@ -1,11 +1,12 @@
 //! The forecast, and the answers of the stop check and of an evacuation that rest on it.
 
 use super::bench::*;
+use super::outs::with_a_running_hook;
 use super::permits::settle;
 use super::regions::over_regions;
 use super::restarts::{ALL, RESTART, ask, told};
 use crate::authz::Principal;
-use crate::command::{Command, Expect, RoleCommand, SpecCommand};
+use crate::command::{ClusterCommand, Command, Expect, RoleCommand, SpecCommand};
 use crate::decide::forecast::{Event, Forecast, Forecaster, Host, NextFailover, may_shut_down};
 use crate::decide::health::Health;
 use crate::decide::moves::plan::left;
@@ -19,6 +20,7 @@ use crate::spec::{CoordinatorLoss, InstanceSettings, Mode, OnRpo, Settings, Sync
 use crate::state::moves::Area;
 use crate::state::version::{EVIDENCE_LEVEL, FEATURE_LEVEL};
 use crate::time::WallMs;
+use crate::timing::Timing;
 
 const MIB: u64 = 1 << 20;
 
@@ -285,4 +287,35 @@ fn the_pause_includes_the_time_that_the_policy_gives_a_silent_host() {
     assert_eq!(pause_ms(Mode::Quorum, 2_600), pause_ms(Mode::Quorum, 600) + 2_000);
     // The lease expires while the leader waits, so the two times do not add up.
     assert!(pause_ms(Mode::Lease, 2_600) < pause_ms(Mode::Lease, 600) + 500);
+}
+
+/// The pause after the host of `who` loses power, with the coordinators on these hosts.
+fn pause_without_host(bench: &Bench, who: &str, coordinators: &str) -> u64 {
+    let events = [Event::HostDown(Host::at(host(who)))];
+    let forecast =
+        Forecaster::new(&view(bench), &events, &voters(coordinators), None).of(&service());
+    forecast.pause_ms.unwrap_or_else(|| panic!("{forecast:?}"))
+}
+
+#[test]
+fn the_pause_includes_the_election_of_the_coordinators_with_their_own_timing() {
+    let mut declared = spec(Mode::Quorum);
+    declared.policy.sync_standbys = 2;
+    let mut bench = Bench::established(declared);
+    settle(&mut bench);
+    let election_ms = |bench: &Bench, lost: &str| {
+        pause_without_host(bench, lost, &format!("{lost} n2 n3"))
+            - pause_without_host(bench, lost, "n1 n2 n3")
+    };
+    assert_eq!((election_ms(&bench, "h0"), election_ms(&bench, "h1")), (2_000, 2_000));
+    let timing = Timing { election_max_ms: 550, ..Timing::LAN };
+    bench.apply(Command::Cluster(ClusterCommand::SetTiming { timing }));
+    assert_eq!((election_ms(&bench, "h0"), election_ms(&bench, "h1")), (2_020, 2_020));
+}
+
+#[test]
+fn the_pause_includes_the_timeout_of_a_fence_hook_that_the_failover_needs() {
+    let bench = with_a_running_hook();
+    let forecast = Forecaster::new(&view(&bench), &[], &[], Some(4_000)).of(&service());
+    assert!(forecast.pause_ms > Some(4_000), "{forecast:?}");
 }

@@ -114,7 +114,7 @@ fn a_limit_that_would_prove_nothing_is_reported_before_a_cut() {
     );
 }
 
-fn with_a_running_hook() -> Bench {
+pub(super) fn with_a_running_hook() -> Bench {
     let mut bench = Bench::without_eu(|_| {});
     bench.roles = Roles::with_hook(Some(4_000));
     bench.run(30_000);
