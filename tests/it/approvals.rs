@@ -154,7 +154,7 @@ async fn two_people_and_a_fence_hook_take_a_service_out_of_a_region_that_is_gone
     until("the mail", async || read("mail.out").contains("regent approvals show orders")).await;
     says(&cluster, ann, "evacuate --region eu --forced", "--reason");
     says(&cluster, ann, "evacuate --region eu --to ap --reason fire", "is in region ap");
-    says(&cluster, ann, "evacuate --region eu --forced --dry-run", "an unknown time");
+    says(&cluster, ann, "evacuate --region eu --forced --dry-run", "unknown");
     let mut caller = person(&cluster, ann.0, ann.1, "evacuate --region eu --forced --reason fire")
         .spawn()
         .unwrap();
@@ -176,7 +176,7 @@ async fn two_people_and_a_fence_hook_take_a_service_out_of_a_region_that_is_gone
         "approved so far: none",
     );
     says(&cluster, bob, &approve, "approved so far: approver/bob");
-    says(&cluster, cy, "approvals show orders", "has not started to fence");
+    says(&cluster, cy, "approvals show orders", "nothing is fenced yet");
     cluster.kill(cluster.leader().await).await;
     let all = format!("moves approve {of_move} --reason fire --max-loss");
     says(&cluster, cy, &format!("{all} 1=5s"), "may lose an unknown amount of data");

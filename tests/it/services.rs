@@ -171,7 +171,7 @@ fn a_placement_that_cannot_be_kept_changes_nothing(cluster: &Cluster) {
         format!("survive = \"region\"\nmax_failover_scope = \"any\"\nsync_scope = \"{scope}\"")
     };
     let cases = [
-        (claim("region"), ["policy.survive", "without region eu", "use sync_scope = \"any\""]),
+        (claim("region"), ["policy.survive", "if region eu is lost", "use sync_scope = \"any\""]),
         (
             "data_regions = [\"eu\"]".to_owned(),
             ["instances[2].locality.region", "not in data_regions", "ask an admin"],

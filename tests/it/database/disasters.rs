@@ -77,7 +77,7 @@ steps = [{{ do = "lose_region", unprotected = true, answer_seconds = {seconds} }
 
     let job = Job::start(&rig, &plan(60));
     let asked = question(&rig).await;
-    says(&rig, "approvals show orders", "so that no commit is lost");
+    says(&rig, "approvals show orders", "loses no commit");
     let is_down = async || (0..FAR).all(|at| rig.postgres(at).is_empty());
     until("the end of the servers in eu", is_down).await;
     verb(&rig, &format!("approve {SERVICE} {} --reason drill", asked.id));

@@ -205,7 +205,7 @@ async fn a_freeze_asks_instead_and_no_drill_starts_beside_it_or_an_incident() {
 
     rig.kill_host(old);
     let asked = question(&rig).await;
-    says(&rig, "approvals show orders", "has not started to fence");
+    says(&rig, "approvals show orders", "nothing is fenced yet");
     Job::start(&rig, AWAY)
         .fails("not-started", &format!("operation {} is in progress", asked.id))
         .await;

@@ -91,10 +91,7 @@ async fn a_region_that_is_gone_is_left_when_people_say_so_and_comes_back_as_stan
     let begun =
         rig.cluster.verb(&["failover", SERVICE, "--to-region", "us", "--reason", "fire", "--yes"]);
     let screen = String::from_utf8_lossy(&begun.stdout);
-    assert!(
-        screen.contains("has not started to fence") && screen.lines().count() <= 24,
-        "{begun:?}"
-    );
+    assert!(screen.contains("nothing is fenced yet") && screen.lines().count() <= 24, "{begun:?}");
     let asked = question(&rig).await;
     assert_eq!(asked.candidate, "pg4");
     assert!(asked.question.contains("ms of commits will be lost"), "{}", asked.question);

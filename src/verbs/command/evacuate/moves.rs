@@ -242,9 +242,11 @@ pub(super) fn loss(step: &v1::MoveStep) -> String {
     let Some(asked) = &step.approval else {
         return if step.forced { "within loss_bound, or as approved" } else { "none" }.to_owned();
     };
-    let time = |ms: Option<u64>| ms.map_or("an unknown time".to_owned(), duration::human);
-    let likely = asked.terms.as_ref().and_then(|terms| terms.likely_ms);
-    format!("{}, likely {}", time(asked.loss.and_then(|loss| loss.ms)), time(likely))
+    let most = asked.loss.and_then(|loss| loss.ms).map_or("unknown".to_owned(), duration::human);
+    match asked.terms.as_ref().and_then(|terms| terms.likely_ms) {
+        Some(ms) => format!("{most}, likely {}", duration::human(ms)),
+        None => most,
+    }
 }
 
 pub(super) fn table(steps: &[v1::MoveStep]) -> Table {
