@@ -71,7 +71,7 @@ async fn a_restart_replaces_each_outdated_fencer_and_no_other() {
     rig.redundant().await;
     let after = fencers(&rig).await;
     assert!((0..3).all(|at| (after[at] == before[at]) == (at == current)), "{before:?} {after:?}");
-    assert!((0..3).all(|at| rig.log(at).contains("the fencer is outdated") == (at != current)));
+    assert!((0..3).all(|at| rig.log(at).contains("fencer) is outdated") == (at != current)));
     let status = rig.cluster.json(&["status"]);
     for one in status["health"][0]["instances"].as_array().unwrap() {
         assert_eq!(
