@@ -139,7 +139,7 @@ async fn a_standby_that_could_not_follow_is_named_before_the_failover_and_is_no_
         access = ["host all @admins all reject", "host all all all md5"]"#;
     super::upkeep::well(&super::upkeep::apply(&rig, rules, &[]).await);
     std::fs::remove_file(list(unfit)).unwrap();
-    says("an access rule refers to the map admins").await;
+    says("admins, which an access rule refers to").await;
     says(&format!("If {} dies now, {} takes over", rig.name(primary), rig.name(fit))).await;
 }
 

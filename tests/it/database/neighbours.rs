@@ -30,7 +30,7 @@ async fn a_copied_file_takes_nothing_from_the_first_service() {
     let (is_made, said) = init(&[("service", "'billing'"), ("data_dir", "'billing'")]);
     assert!(!is_made && said.contains("belongs to orders/"), "{said}");
     let (is_made, said) = init(&[("state_dir", "'billing-state'")]);
-    assert!(!is_made && said.contains("is in use by another server"), "{said}");
+    assert!(!is_made && said.contains("another server already uses port"), "{said}");
     let port = regent_lab::ports::free(1).unwrap()[0].to_string();
     let (is_made, said) = init(&[("port", &port)]);
     assert!(is_made, "{said}");
