@@ -291,7 +291,7 @@ async fn a_copy_spares_its_source_outlasts_its_losses_and_shows_the_loss_after_a
     source.sql(0, "ALTER SYSTEM RESET wal_keep_size");
     names("");
     source.reaches(0, &rig, &[0, 1, 2]).await;
-    assert!(rig.log(0).contains("must be cloned again"));
+    assert!(rig.log(0).contains("so this instance must be cloned again"));
 
     // A failover there loses a commit that the copies have. The promotion comes last: they follow it at once.
     source.ctl(1, &["stop"]);
