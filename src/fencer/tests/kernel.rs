@@ -128,7 +128,7 @@ fn nothing_with_a_deadline_is_started_while_the_keeper_is_frozen() {
     let Err(ClientError::Refused(Refusal::CannotStart(why))) = refused else {
         panic!("{refused:?}")
     };
-    assert!(why.contains("keeper"), "{why}");
+    assert!(why.contains("the helper process that enforces"), "{why}");
     // A standby needs none; its promotion does.
     kept.fencer.start(&kept.rig.script("sleep 1000", Bound::Unbound)).unwrap();
     let promoted = kept.fencer.arm(&arm(5, 1, in_ms(600_000))).unwrap();

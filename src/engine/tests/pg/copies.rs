@@ -281,7 +281,7 @@ async fn a_clone_replaces_no_directory_that_is_not_regents() {
 
     is_refused(&other, "in use").await;
     other.crash();
-    is_refused(&other, "database system").await;
+    is_refused(&other, "has system identifier").await;
     let mut standby = rig.standby("b", &primary).await;
     standby.crash();
     fs::set_permissions(&standby.options.data_dir, fs::Permissions::from_mode(0o755)).unwrap();

@@ -48,7 +48,8 @@ async fn the_libraries_of_the_site_wait_for_a_restart_when_they_come_and_when_th
             DeclaredSettings { parameters: parameter.into_iter().collect(), ..Default::default() };
         assert_eq!(primary.pg.declare(wanted, Some(&primary.handle())).await.unwrap(), []);
         let (now, then) = list.map_or(("auto_explain", "empty"), |it| ("empty", it));
-        let said = format!("shared_preload_libraries is {now}, and {then} after a restart");
+        let said =
+            format!("shared_preload_libraries is {now} now, and will be {then} after a restart");
         assert_eq!(pending(&primary).await, [said]);
         primary.stop();
         primary.start(&StartAs::Primary { names: SyncNames::Unprotected }).await;

@@ -164,13 +164,14 @@ async fn held_sessions_hide_no_changed_password_and_block_no_smart_shutdown() {
     let people = dba(&rig, &one, "app").await;
     let address = format!("127.0.0.1:{}", one.options.port);
     for role in ["regent_replication", "regent_rewind"] {
+        let start = format!("role {role} cannot log in");
         for (expiry, count) in [("2001-01-01", 1), ("infinity", 0)] {
             let change = format!("ALTER ROLE {role} VALID UNTIL '{expiry}'");
             people.batch_execute(&change).await.unwrap();
             until(&change, async || {
                 drop(one.pg.open_ping(&address, LONG).await);
                 let faults = one.pg.review(true).await.unwrap().faults;
-                (faults.iter().filter(|it| it.starts_with(role)).count() == count).then_some(())
+                (faults.iter().filter(|it| it.starts_with(&start)).count() == count).then_some(())
             })
             .await;
         }
