@@ -38,6 +38,8 @@ fn words(condition: Condition) -> &'static [&'static str] {
             "standby",
             "candidate",
             "stream",
+            "replication between the sites",
+            "not replicating from each other",
             "not report",
             "not heard",
             "agent of",
