@@ -112,9 +112,7 @@ impl Look<'_> {
         let mut why_not = Vec::new();
         for (at, candidate) in candidates.iter().enumerate() {
             if self.waits_for_better(fence, asked, candidate) {
-                return Action::Wait(
-                    "waiting for the WAL positions of the other standbys".to_owned(),
-                );
+                return Action::Wait("waiting for the positions of the other standbys".to_owned());
             }
             // The others are behind the first, or would do without it.
             let may_fetch = at == 0 && self.engine() == Engine::Postgres;

@@ -71,7 +71,7 @@ impl Look<'_> {
         let compares = (is_rivalled || self.engine() == Engine::Driver)
             && data.is_some_and(|data| !data.out_of_recovery);
         if let Some((which, _)) = unknown.next().filter(|_| compares) {
-            let why = format!("the WAL position of {} is unknown", which.name);
+            let why = format!("the replication position of {} is unknown", which.name);
             return Action::Wait(format!("no first primary yet: {why}"));
         }
         let doubt = self.case(None).and_then(|case| case.why_incomparable(&declared.name));
