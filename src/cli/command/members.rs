@@ -44,8 +44,8 @@ the old one, and add a new one.
     Promote {
         /// ID of the coordinator, as shown by `members list`
         node: u64,
-        /// Remove this voting coordinator in the same step, so that the failure tolerance that a
-        /// service requires (`coordinators_survive`) is kept throughout
+        /// Remove this voting coordinator in the same step, so that the failure tolerance that the
+        /// cluster requires (`coordinators_survive`) is kept throughout
         #[arg(long, value_name = "ID", default_value_t = 0, hide_default_value = true)]
         replaces: u64,
     },
