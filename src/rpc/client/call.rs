@@ -371,8 +371,10 @@ mod tests {
     #[tokio::test]
     async fn a_change_of_members_goes_past_a_host_that_does_not_answer() {
         // Nobody accepts these connections, so the handshake times out, as with a host that is off.
-        let silent = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
-        let endpoints = silent.each_ref().map(|port| port.local_addr().unwrap().to_string());
+        let silent =
+            [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").expect("a free port"));
+        let endpoints =
+            silent.each_ref().map(|port| port.local_addr().expect("a bound port").to_string());
         let tls = Pki::new().tls(Role::Client, "app");
         let client = Client::new(&endpoints, tls, ClientOptions::default()).expect("a client");
         let client = client.with_timeout(Duration::from_secs(4));
