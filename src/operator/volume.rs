@@ -15,8 +15,7 @@ pub enum Resize {
     Refused(String),
 }
 
-const REPLACE: &str =
-    "to apply the change, delete the PersistentVolumeClaims one at a time, and the operator \
+const REPLACE: &str = "to apply the change, delete the PersistentVolumeClaims one at a time, and the operator \
      replaces each";
 
 fn request(claim: &Value) -> &str {

@@ -122,12 +122,18 @@ fn unready(facts: &Facts, status: &Status, outcome: &Outcome) -> Option<Finding>
         Some((
             "NoLeader",
             "the operator cannot reach a leading coordinator that is in contact with a majority \
-             of the coordinators".into(),
+             of the coordinators"
+                .into(),
         ))
     } else {
-        (outcome.router_count() == 0)
-            .then(|| ("NoRouter", "no router pod is ready to update the Services, so they would \
-                not follow a failover".into()))
+        (outcome.router_count() == 0).then(|| {
+            (
+                "NoRouter",
+                "no router pod is ready to update the Services, so they would \
+                not follow a failover"
+                    .into(),
+            )
+        })
     }
 }
 

@@ -81,8 +81,10 @@ pub fn ttl_problem(ttl_ms: u64, spec: &Spec, timing: &Timing, nodes: &Nodes) -> 
         let fix = format!("use at least {least_ms}, or lower spec.fenceBudgetMs");
         return Some(Next::Stall(
             "InvalidSpec",
-            format!("spec.policy.ttl_ms: {ttl_ms} is too short to leave time for fencing the \
-                primary; {fix}"),
+            format!(
+                "spec.policy.ttl_ms: {ttl_ms} is too short to leave time for fencing the \
+                primary; {fix}"
+            ),
         ));
     }
     let is_shorter = nodes.spec().is_some_and(|it| ttl_ms < it.policy.ttl_ms);

@@ -473,9 +473,10 @@ impl Facts<'_> {
         let untried = self.standbys().next().filter(|_| lowers && work(&trial).is_none());
         let next = if work(&trial).is_some_and(|it| it.done.is_empty()) {
             let fix = "revert the change, or run `regent restart` with the name of one standby";
-            let message =
-                format!("{first} needs a restart, but no standby has tested {settings} by \
-                    restarting first; {fix}");
+            let message = format!(
+                "{first} needs a restart, but no standby has tested {settings} by \
+                    restarting first; {fix}"
+            );
             Next::Stall("RestartPending", message)
         } else if work(&reason).is_some() {
             Next::Stall(

@@ -110,9 +110,11 @@ impl Report {
             Next::Stall(reason, message) => Some((*reason, message.as_str())),
             _ => None,
         });
-        let pause =
-            spec.paused.then_some(("Paused", "spec.paused is set, so the operator applies no \
-                changes; automatic failover still works"));
+        let pause = spec.paused.then_some((
+            "Paused",
+            "spec.paused is set, so the operator applies no \
+                changes; automatic failover still works",
+        ));
         // A stalled change is not finished, so a wait for Reconciling=False must not end.
         for (kind, cause) in
             [("Reconciling", wait.or(stall)), ("Stalled", stall), ("Paused", pause)]
@@ -142,10 +144,13 @@ impl Report {
             Some(Writes::Ok) => {
                 (Some(false), "NotRouted", format!("the -rw Service does not point to {primary}"))
             }
-            _ if nodes.declared.is_none() => {
-                (Some(false), "NoPrimaryYet", "the service is not declared yet: the \
-                    coordinators do not have its configuration".to_owned())
-            }
+            _ if nodes.declared.is_none() => (
+                Some(false),
+                "NoPrimaryYet",
+                "the service is not declared yet: the \
+                    coordinators do not have its configuration"
+                    .to_owned(),
+            ),
             _ if nodes.follows() => (
                 Some(false),
                 "Following",
@@ -223,9 +228,11 @@ impl Report {
         let restorable = self.nodes.as_ref().and_then(|it| it.health.restorable.as_ref());
         let (holds, reason, message) = match (problem, restorable) {
             (Some(problem), _) => (Some(false), "ArchiveFails", problem),
-            (_, None) => {
-                (None, "NoReport", "the primary has not reported the contents of the backup archive")
-            }
+            (_, None) => (
+                None,
+                "NoReport",
+                "the primary has not reported the contents of the backup archive",
+            ),
             (_, Some(it)) if it.windows.is_empty() => {
                 (Some(false), "NoBackup", "no base backup yet")
             }

@@ -179,8 +179,10 @@ impl Pass<'_> {
                 let why = match cause {
                     Retired::Surplus => "spec.instances was reduced",
                     Retired::ClaimDeleted => "its PersistentVolumeClaim was deleted",
-                    Retired::Quarantined => "it is quarantined (Regent no longer trusts its \
-                        data); its PersistentVolumeClaim is kept",
+                    Retired::Quarantined => {
+                        "it is quarantined (Regent no longer trusts its \
+                        data); its PersistentVolumeClaim is kept"
+                    }
                 };
                 ("InstanceRetired", format!("stopping {}: {why}", names.join(", ")))
             }

@@ -85,8 +85,10 @@ pub fn problems(spec: &Spec) -> Vec<String> {
                  public, none, pg_* and regent_* are reserved)"
             ));
         } else if *name == spec.bootstrap.owner && locks_out {
-            all.push(format!("spec.roles: {name} is bootstrap.owner, and must be able to log in; \
-                do not set ensure: absent or login: false for it"));
+            all.push(format!(
+                "spec.roles: {name} is bootstrap.owner, and must be able to log in; \
+                do not set ensure: absent or login: false for it"
+            ));
         }
     }
     for Database { name, ensure, .. } in spec.databases.iter().flatten() {
